@@ -302,7 +302,7 @@ mod tests {
             DiskLinks::at(&at("links"), &at("dev/disk"), &at("sys"))
         }
 
-        fn there(&self) -> Vec<String> {
+        fn list_links(&self) -> Vec<String> {
             let mut all = Vec::new();
             for kind in ["by-id", "by-path"] {
                 for e in
@@ -334,18 +334,22 @@ mod tests {
             "scsi-360000000000e00000000000000010001 ../../loop3",
             "wwn-0x60000000000e00000000000000010001 ../../loop3",
         ];
-        assert_eq!(rig.there(), all);
+        assert_eq!(rig.list_links(), all);
         assert_eq!(links.of(device).len(), 3);
         links.set(device, [ID]);
-        assert_eq!(rig.there(), all[1..]);
+        assert_eq!(rig.list_links(), all[1..]);
         rig.partition(2);
         links.on_uevent(b"add@/devices/virtual/block/loop3/loop3p2\0ACTION=add\0");
-        assert!(rig.there().contains(&format!("{}-part2 ../../loop3p2", &ID[16..])), "{:?}", rig.there());
+        assert!(
+            rig.list_links().contains(&format!("{}-part2 ../../loop3p2", &ID[16..])),
+            "{:?}",
+            rig.list_links()
+        );
 
         // The next daemon finds the disk detached.
         drop(links);
         let links = rig.start();
-        assert_eq!(rig.there().len(), 4, "links must stay while the disk may still be attached");
+        assert_eq!(rig.list_links().len(), 4, "links must stay while the disk may still be attached");
         links.remove_links_except(&[]);
         assert!(!rig.0.path().join("dev/disk").exists());
         assert!(links.of(device).is_empty());
@@ -376,18 +380,18 @@ mod tests {
         // Another daemon on this host has also attached the disk.
         backed_by("/");
         rig.start().set(Path::new("/dev/loop4"), [PATH]);
-        assert_eq!(rig.there(), [format!("{} ../../loop3", &PATH[18..])]);
+        assert_eq!(rig.list_links(), [format!("{} ../../loop3", &PATH[18..])]);
         // This daemon has attached the loop device under another name.
         let links = rig.start();
         links.set(Path::new("/dev/loop3"), ["/dev/disk/by-path/other"]);
         links.set(Path::new("/dev/loop4"), [PATH]);
-        assert_eq!(rig.there(), [format!("{} ../../loop4", &PATH[18..]), "other ../../loop3".into()]);
+        assert_eq!(rig.list_links(), [format!("{} ../../loop4", &PATH[18..]), "other ../../loop3".into()]);
         links.remove_links_except(&[]);
         rig.start().set(Path::new("/dev/loop3"), [PATH]);
         fs::remove_file(rig.0.path().join("links")).unwrap();
         backed_by("/srv/other.img");
         rig.start().set(Path::new("/dev/loop4"), [PATH]);
-        assert_eq!(rig.there(), [format!("{} ../../loop4", &PATH[18..])]);
+        assert_eq!(rig.list_links(), [format!("{} ../../loop4", &PATH[18..])]);
     }
 
     #[test]
@@ -403,7 +407,7 @@ mod tests {
         assert_eq!(fs::read_link(&foreign_link).unwrap(), Path::new("../../sdb"));
         assert_eq!(links.of(device).len(), 1, "the WWN link is not taken, so it must be created");
         links.remove_links_except(&[]);
-        assert_eq!(rig.there(), [format!("{} ../../sdb", &ID[16..])]);
+        assert_eq!(rig.list_links(), [format!("{} ../../sdb", &ID[16..])]);
         assert_eq!(links_for("/dev/disk/by-path/../../../etc/x"), [Path::new("by-path/.._.._.._etc_x")]);
         for other in ["/dev/disk/x", "/dev/disk/by-id/", "/dev/disk/by-id/..", "/dev/sda", "/dev/disk/../x/y"]
         {

@@ -170,7 +170,7 @@ mod tests {
         let now = Disk { size: 2048, name: "disk".into() };
         assert_eq!(disk(r#"{"size_kib":2}"#), Ok(now));
         assert_eq!(disk(r#"{"version":1,"size":3}"#).unwrap().size, 3);
-        assert_eq!(disk(r#"{"size":2}"#), Err(DecodeError::Content("it has no size_kib".into())));
+        assert_eq!(disk(r#"{"size":2}"#), Err(DecodeError::Content("the field size_kib is missing".into())));
     }
 
     #[test]

@@ -32,7 +32,7 @@ impl ControlHandler for Echo {
                 drop(STALL.lock());
                 Ok(body)
             }
-            _ => Err(Failure::new(Failure::UNKNOWN_OP, format!("there is no `{op}`"))),
+            _ => Err(Failure::new(Failure::UNKNOWN_OP, format!("unknown operation `{op}`"))),
         }
     }
 }
@@ -42,12 +42,15 @@ fn control_socket_handles_replies_progress_errors_and_limits() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("run/control");
     let server = ControlServer::bind(&path, Arc::new(Echo)).unwrap();
-    assert!(ControlServer::bind(&path, Arc::new(Echo)).is_err(), "two daemons on one socket");
+    assert!(
+        ControlServer::bind(&path, Arc::new(Echo)).is_err(),
+        "a second daemon must not bind the same socket"
+    );
     let limit = Duration::from_secs(20);
     let mut client = ControlClient::connect_to(&path).unwrap();
     let mut steps = Vec::new();
-    let said: Value = client.call_with("echo", &json!({"a": [1]}), limit, |p| steps.push(p)).unwrap();
-    assert_eq!((said, steps), (json!({"a": [1]}), vec![json!(1), json!(2)]));
+    let reply: Value = client.call_with("echo", &json!({"a": [1]}), limit, |p| steps.push(p)).unwrap();
+    assert_eq!((reply, steps), (json!({"a": [1]}), vec![json!(1), json!(2)]));
     let refused = client.call::<Value>("nothing", &(), limit).unwrap_err();
     assert!(matches!(refused, CallError::Refused(f) if f.kind == Failure::UNKNOWN_OP));
     let stall = STALL.lock().unwrap();
@@ -56,9 +59,9 @@ fn control_socket_handles_replies_progress_errors_and_limits() {
     drop(stall);
     let mut other = UnixStream::connect(&path).unwrap();
     other.write_all(b"{\"version\":99,\"op\":\"echo\"}\n").unwrap();
-    let mut answer = String::new();
-    other.read_to_string(&mut answer).unwrap();
-    assert!(answer.contains("version 99"), "{answer}");
+    let mut response = String::new();
+    other.read_to_string(&mut response).unwrap();
+    assert!(response.contains("version 99"), "{response}");
     drop(server);
     assert!(!path.exists());
     assert!(matches!(ControlClient::connect_to(&path), Err(CallError::NoDaemon { .. })));
@@ -74,7 +77,7 @@ fn group_socket_has_group_ownership_and_mode() {
     let _server = ControlServer::bind_for_group(&path, group, Arc::new(Echo)).unwrap();
     let file = std::fs::metadata(&path).unwrap();
     assert_eq!((file.mode() & 0o777, file.gid()), (0o660, group));
-    let said: Value =
+    let reply: Value =
         ControlClient::connect_to(&path).unwrap().call("echo", &json!(7), Duration::from_secs(20)).unwrap();
-    assert_eq!(said, json!(7));
+    assert_eq!(reply, json!(7));
 }

@@ -71,16 +71,16 @@ impl TreeState {
         self.nodes.get_mut(&node).ok_or(libc::ESTALE)
     }
 
-    fn find(&mut self, folder: u64, name: &[u8]) -> Result<u64, i32> {
-        self.node(folder)?.entries.get(name).copied().ok_or(libc::ENOENT)
+    fn find(&mut self, dir: u64, name: &[u8]) -> Result<u64, i32> {
+        self.node(dir)?.entries.get(name).copied().ok_or(libc::ENOENT)
     }
 
-    fn make(&mut self, folder: u64, name: &[u8], mode: u32, bytes: &[u8]) -> Result<u64, i32> {
+    fn make(&mut self, dir: u64, name: &[u8], mode: u32, bytes: &[u8]) -> Result<u64, i32> {
         self.last += 1;
-        let made = self.last;
-        self.nodes.insert(made, Node { mode, bytes: bytes.to_vec(), ..Node::default() });
-        self.node(folder)?.entries.insert(name.to_vec(), made);
-        Ok(made)
+        let created = self.last;
+        self.nodes.insert(created, Node { mode, bytes: bytes.to_vec(), ..Node::default() });
+        self.node(dir)?.entries.insert(name.to_vec(), created);
+        Ok(created)
     }
 
     fn change(&mut self, node: u64, changes: &AttributeChanges) -> Result<(), i32> {
@@ -165,14 +165,14 @@ impl Tree {
     }
 
     fn entries(&self, node: u64, range: Range, plus: bool) -> DirentBuffer {
-        let (state, mut folder) = (self.state.borrow(), DirentBuffer::new(range.len, plus));
+        let (state, mut dir) = (self.state.borrow(), DirentBuffer::new(range.len, plus));
         let entries = state.nodes.get(&node).map(|n| &n.entries);
         for (at, (name, node)) in (1u64..).zip(entries.into_iter().flatten()).skip(range.offset as usize) {
-            if !folder.push(name, at, &state.entry(*node)) {
+            if !dir.push(name, at, &state.entry(*node)) {
                 break;
             }
         }
-        folder
+        dir
     }
 }
 
@@ -195,7 +195,7 @@ impl FileSystem for Tree {
             Operation::Create { name, mode, .. } => {
                 let mut state = self.state.borrow_mut();
                 match state.make(node, name, libc::S_IFREG | mode, &[]) {
-                    Ok(made) => reply.created(&state.entry(made), &OpenOut::default()),
+                    Ok(created) => reply.created(&state.entry(created), &OpenOut::default()),
                     Err(errno) => reply.error(errno),
                 }
             }
@@ -251,8 +251,8 @@ impl FileSystem for Tree {
 
 #[test]
 fn files_directories_links_and_locks_work_needs_root() {
-    let home = ReactorThread::start("tree").unwrap();
-    let server = home
+    let reactor = ReactorThread::start("tree").unwrap();
+    let server = reactor
         .install(Duration::from_secs(9), |context, token_range| Ok(FuseServer::new(context, token_range)))
         .unwrap();
     let mounted = mount("tree", libc::S_IFDIR | 0o755, &["default_permissions"]).unwrap();
@@ -269,8 +269,8 @@ fn files_directories_links_and_locks_work_needs_root() {
     });
     added.unwrap().unwrap();
     let root = PathBuf::from(format!("/proc/self/fd/{}", mounted.root.as_raw_fd()));
-    let names = |folder: &str| {
-        let entries = fs::read_dir(root.join(folder)).unwrap();
+    let names = |dir: &str| {
+        let entries = fs::read_dir(root.join(dir)).unwrap();
         let mut names: Vec<_> = entries.map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
@@ -278,16 +278,16 @@ fn files_directories_links_and_locks_work_needs_root() {
 
     // The data is larger than one FUSE write, and ends in the middle of a buffer.
     let data: Vec<u8> = (0..(1 << 20) + 5000u64).map(|i| (i * i / 7) as u8).collect();
-    fs::create_dir(root.join("a folder")).unwrap();
-    fs::write(root.join("a folder/file"), &data).unwrap();
-    assert!(fs::read(root.join("a folder/file")).unwrap() == data);
-    fs::rename(root.join("a folder/file"), root.join("moved")).unwrap();
+    fs::create_dir(root.join("a directory")).unwrap();
+    fs::write(root.join("a directory/file"), &data).unwrap();
+    assert!(fs::read(root.join("a directory/file")).unwrap() == data);
+    fs::rename(root.join("a directory/file"), root.join("moved")).unwrap();
     symlink("moved", root.join("link")).unwrap();
-    assert_eq!(names("."), ["a folder", "link", "moved"]);
-    assert!(names("a folder").is_empty());
+    assert_eq!(names("."), ["a directory", "link", "moved"]);
+    assert!(names("a directory").is_empty());
     assert_eq!(fs::read_link(root.join("link")).unwrap(), PathBuf::from("moved"));
-    (0..500).for_each(|i| drop(File::create(root.join(format!("a folder/{i:0100}"))).unwrap()));
-    assert_eq!(names("a folder").len(), 500, "more than one answer holds");
+    (0..500).for_each(|i| drop(File::create(root.join(format!("a directory/{i:0100}"))).unwrap()));
+    assert_eq!(names("a directory").len(), 500, "the listing must span several replies");
     assert_eq!(fs::read(root.join("none")).unwrap_err().kind(), ErrorKind::NotFound);
 
     let file = OpenOptions::new().read(true).write(true).open(root.join("moved")).unwrap();
@@ -311,9 +311,9 @@ fn files_directories_links_and_locks_work_needs_root() {
     waits.join().unwrap().unwrap();
 
     fs::remove_file(root.join("link")).unwrap();
-    assert_eq!(names("."), ["a folder", "moved"]);
+    assert_eq!(names("."), ["a directory", "moved"]);
     drop(file);
     mounted.abort().unwrap();
     assert!(fs::read_dir(&root).is_err());
-    home.stop();
+    reactor.stop();
 }

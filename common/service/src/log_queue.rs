@@ -128,7 +128,10 @@ mod tests {
         let written: Vec<String> = receiver.try_iter().collect();
         let queued = written.iter().take_while(|line| line.trim_end().parse::<usize>().is_ok()).count();
         assert!((LINES_MAX..=LINES_MAX + 1).contains(&queued), "{queued}");
-        let missing = format!("{} lines of this log were dropped here: nobody took them\n", all + 1 - queued);
+        let missing = format!(
+            "{} log lines were dropped here because the log's reader did not keep up\n",
+            all + 1 - queued
+        );
         assert_eq!(written[queued..], [missing, "last\n".into()]);
     }
 }

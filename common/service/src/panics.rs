@@ -75,6 +75,6 @@ mod tests {
         let mut child = Command::new(std::env::current_exe().unwrap());
         let output = child.args(["--exact", name, "--nocapture"]).env(CHILD, "1").output().unwrap();
         assert_eq!(output.status.signal(), Some(libc::SIGABRT));
-        assert!(String::from_utf8_lossy(&output.stdout).contains("its thread metrics has panicked"));
+        assert!(String::from_utf8_lossy(&output.stdout).contains("thread metrics has panicked"));
     }
 }

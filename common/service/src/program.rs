@@ -229,9 +229,9 @@ mod tests {
         assert_eq!(sh(reopens_stderr, long), Ok((Some(0), "one\ntwo\nthree\n".into())));
         let begin = Instant::now();
         let late = sh("sleep 600 & sleep 600", Duration::from_millis(50));
-        assert_eq!(late, Err("/bin/sh: no end within 0 s".into()));
+        assert_eq!(late, Err("/bin/sh: timed out after 0 s".into()));
         let error = sh("exec cat /dev/zero", long).unwrap_err();
-        assert!(error.contains("said more than 1048576 bytes") && begin.elapsed() < long, "{error}");
+        assert!(error.contains("its output exceeded 1048576 bytes") && begin.elapsed() < long, "{error}");
     }
 
     #[test]

@@ -121,7 +121,7 @@ mod tests {
         let text = std::fs::read_to_string(&path).unwrap().replace('7', "8");
         std::fs::write(&path, &text).unwrap();
         let e = read::<Number>(&path).unwrap_err();
-        assert!(e.to_string().contains("a/b/number: its checksum"), "{e}");
+        assert!(e.to_string().contains("a/b/number: checksum mismatch"), "{e}");
         assert_eq!(io::Error::from(e).kind(), io::ErrorKind::InvalidData);
         assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
         let below = write(&path.join("below"), &Number { number: 1 }, 0o600).unwrap_err();

@@ -41,7 +41,7 @@
 //! let root = base::Root::new("/nonexistent");
 //! let (code, out, err) = Terminal::capture(&root, "", |t| volumes(&["volumes".into()], t));
 //! assert_eq!((code, out.as_str()), (20, ""));
-//! assert!(err.starts_with("volumes: no node daemon answers at /nonexistent/run/plinth/control"));
+//! assert!(err.starts_with("volumes: cannot connect to the node daemon at /nonexistent/run/plinth/control"));
 //! ```
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]

@@ -234,10 +234,10 @@ mod tests {
     fn invalid_record_settings_are_reported() {
         for (key, value, expected) in [
             ("node.session.nr_sessions", "0", "nr_sessions is 0"),
-            ("node.session.auth.authmethod", "CHAP", "no node.session.auth.username"),
+            ("node.session.auth.authmethod", "CHAP", "node.session.auth.username and password are not set"),
             ("node.session.cmds_max", "-5", "cmds_max is -5"),
             ("iface.transport_name", "iser", "transport \"iser\""),
-            ("iface.ipaddress", "here", "no address"),
+            ("iface.ipaddress", "here", "is not an IP address"),
             ("iface.hwaddress", "00:11:22:33:44:zz", "no network device has"),
         ] {
             let mut node = node();

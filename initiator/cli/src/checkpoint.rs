@@ -164,7 +164,9 @@ mod tests {
         ] {
             assert_ne!(broken, text);
             std::fs::write(&path, broken).unwrap();
-            assert!(one.load(false).unwrap_err().to_string().contains("makes no sense"));
+            assert!(
+                one.load(false).unwrap_err().to_string().contains("position or checksum state is invalid")
+            );
         }
         one.done().unwrap();
         one.done().unwrap();
@@ -194,6 +196,10 @@ mod tests {
         assert_eq!(checkpoint.load(false).unwrap().unwrap(), (position, hash));
         std::fs::write(&path, text.replace("0000400000000000", "0000300000000000")).unwrap();
         let error = format!("{:#}", checkpoint.load(false).unwrap_err());
-        assert!(error.contains("makes no sense") && error.contains("remove it"), "{error}");
+        assert!(
+            error.contains("position or checksum state is invalid")
+                && error.contains("remove the state file"),
+            "{error}"
+        );
     }
 }

@@ -278,7 +278,7 @@ mod tests {
             std::fs::write(path_of("other"), [2; 8192]).unwrap();
             std::fs::rename(path_of("other"), replaced).unwrap();
             let error = job().run(&mut sessions(), true).unwrap_err().to_string();
-            assert!(error.contains(&format!("{replaced} is not what it was")), "{error}");
+            assert!(error.contains(&format!("{replaced} has been replaced or modified")), "{error}");
             assert_eq!(std::fs::read(replaced).unwrap(), [2; 8192]);
         }
         // A destination that was deleted is copied again from the start.

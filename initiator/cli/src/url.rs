@@ -147,20 +147,20 @@ mod tests {
     fn invalid_url_error_names_the_problem() {
         for (text, expected) in [
             ("http://h/iqn.t/1", "does not begin"),
-            ("iscsi://h/iqn.t", "not a portal, a target and a LUN"),
-            ("iscsi://h/iqn.t/1/2", "not a portal, a target and a LUN"),
+            ("iscsi://h/iqn.t", "must consist of a portal, a target and a LUN"),
+            ("iscsi://h/iqn.t/1/2", "must consist of a portal, a target and a LUN"),
             ("iscsi:///iqn.t/1", "host is missing"),
             ("iscsi://h//1", "target's name"),
             ("iscsi://h/iqn.t/x", "LUN"),
-            ("iscsi://h:0/iqn.t/1", "port"),
-            ("iscsi://h:99999/iqn.t/1", "port"),
+            ("iscsi://h:0/iqn.t/1", "the port"),
+            ("iscsi://h:99999/iqn.t/1", "the port"),
             ("iscsi://fd00::1/iqn.t/1", "brackets"),
-            ("iscsi://[fd00::1/iqn.t/1", "no ]"),
-            ("iscsi://[fd00::1]x/iqn.t/1", "no port"),
-            ("iscsi://@h/iqn.t/1", "user"),
+            ("iscsi://[fd00::1/iqn.t/1", "no closing ]"),
+            ("iscsi://[fd00::1]x/iqn.t/1", "not followed by a port"),
+            ("iscsi://@h/iqn.t/1", "the user before the @"),
         ] {
             let e = text.parse::<Url>().unwrap_err().to_string();
-            assert!(e.contains(expected) && e.contains("would be right"), "{text}: {e}");
+            assert!(e.contains(expected) && e.contains("; expected iscsi://"), "{text}: {e}");
         }
     }
 }

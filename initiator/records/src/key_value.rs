@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(marked, [("k", "v"), ("l", "w")]);
         assert_eq!(
             lines("bad", "").next().unwrap().unwrap_err().to_string(),
-            "line 1: \"bad\" has no `=`; `key = value` is right"
+            "line 1: \"bad\" has no `=`; expected `key = value`"
         );
     }
 }

@@ -9,7 +9,7 @@ use crate::{DiscoveryRecord, IfaceRecord, InitiatorName, IscsidConf, NodeRecord}
 
 /// Sets `value` to the first candidate derived from `seed` that it accepts.
 fn some_value(value: &mut dyn RecordValue, seed: u32) -> bool {
-    let words = [
+    let candidates = [
         seed.to_string(),
         (seed % 200).to_string(),
         ["Yes", "No", "manual", "automatic", "onboot", "auto", "None", "CHAP", "CRC32C", "SHA1,MD5", "fw"]
@@ -17,8 +17,8 @@ fn some_value(value: &mut dyn RecordValue, seed: u32) -> bool {
             .to_owned(),
         format!("text {seed}"),
     ];
-    let first = seed as usize % words.len();
-    (0..words.len()).any(|i| value.set(&words[(first + i) % words.len()]).is_ok())
+    let first = seed as usize % candidates.len();
+    (0..candidates.len()).any(|i| value.set(&candidates[(first + i) % candidates.len()]).is_ok())
 }
 
 fn filled<R: Record>(seeds: &[u32]) -> R {
@@ -79,7 +79,7 @@ fn parse_error_names_the_invalid_line() {
     let text = NodeRecord::default().write().replace("node.startup = manual", "node.startup = never");
     assert_eq!(
         NodeRecord::parse(&text).unwrap_err().to_string(),
-        "line 3: node.startup cannot be \"never\": manual, automatic or onboot is right"
+        "line 3: invalid value \"never\" for node.startup: expected manual, automatic or onboot"
     );
 }
 
@@ -127,15 +127,15 @@ fn unknown_settings_are_reported_with_suggestions() {
     let text = "node.starup = automatic\nnode.session.timeo.replacment_timeout = 15\nnode.session.auth.username =\n\
                 zork.zork = 1\niscsid.startup = x\nNode.startup = manual\n";
     let config = IscsidConf::parse(text).unwrap();
-    let said: Vec<String> = config.unknown.iter().map(ToString::to_string).collect();
+    let warnings: Vec<String> = config.unknown.iter().map(ToString::to_string).collect();
     assert_eq!(
-        said,
+        warnings,
         [
-            "line 1: there is no setting node.starup; is node.startup meant?",
-            "line 2: there is no setting node.session.timeo.replacment_timeout; is \
-             node.session.timeo.replacement_timeout meant?",
-            "line 4: there is no setting zork.zork: the line has no effect",
-            "line 6: there is no setting Node.startup; is node.startup meant?",
+            "line 1: unknown setting node.starup; did you mean node.startup?",
+            "line 2: unknown setting node.session.timeo.replacment_timeout; did you mean \
+             node.session.timeo.replacement_timeout?",
+            "line 4: unknown setting zork.zork; the line is ignored",
+            "line 6: unknown setting Node.startup; did you mean node.startup?",
         ]
     );
     assert!(config.node.starts(crate::value::Startup::Manual));

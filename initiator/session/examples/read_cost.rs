@@ -31,7 +31,7 @@ fn main() {
             best = best.min(run(write));
         }
         let per = best.as_nanos() as f64 / (ROUNDS * DEPTH) as f64;
-        println!("{}: {per:.0} ns of CPU a command", if write { "write" } else { "read" });
+        println!("{}: {per:.0} ns of CPU time per command", if write { "write" } else { "read" });
     }
 }
 
@@ -41,11 +41,11 @@ fn run(write: bool) -> Duration {
     let mut idle: Vec<block::Bufs> =
         (0..DEPTH).map(|_| std::iter::once(Buf::zeroed(BYTES)).collect()).collect();
     let (mut stat_sn, mut cmd_sn) = (p.stat_sn, 1u32);
-    let mut answer = wire(&ResponsePdu::DataIn(data_in(Tag(0), p.numbers(0), 0, 0, Some(0))), &payload);
+    let mut response = wire(&ResponsePdu::DataIn(data_in(Tag(0), p.numbers(0), 0, 0, Some(0))), &payload);
     if write {
         // Turn it into a SCSI Response, whose fields are at the same offsets as in Data-In.
-        answer[0] = 0x21;
-        answer[1] = 0x80;
+        response[0] = 0x21;
+        response[1] = 0x80;
     }
     let (mut tags, mut bytes) = (Vec::new(), Vec::new());
     let (mut spent, mut start) = (Duration::ZERO, cpu());
@@ -74,11 +74,11 @@ fn run(write: bool) -> Duration {
         let pause = cpu();
         bytes.clear();
         for tag in &tags {
-            answer[16..20].copy_from_slice(&tag.to_be_bytes());
-            answer[24..28].copy_from_slice(&stat_sn.to_be_bytes());
-            answer[28..32].copy_from_slice(&cmd_sn.to_be_bytes());
-            answer[32..36].copy_from_slice(&cmd_sn.wrapping_add(63).to_be_bytes());
-            bytes.extend_from_slice(&answer);
+            response[16..20].copy_from_slice(&tag.to_be_bytes());
+            response[24..28].copy_from_slice(&stat_sn.to_be_bytes());
+            response[28..32].copy_from_slice(&cmd_sn.to_be_bytes());
+            response[32..36].copy_from_slice(&cmd_sn.wrapping_add(63).to_be_bytes());
+            bytes.extend_from_slice(&response);
             stat_sn = stat_sn.wrapping_add(1);
         }
         spent += cpu() - pause;

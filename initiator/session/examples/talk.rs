@@ -151,8 +151,8 @@ impl Talk {
                 Err(e) => (0, Some(e.to_string())),
             };
             call!(self, tx_done, conn, batch, n);
-            if let Some(why) = broken {
-                return call!(self, conn_failed, conn, &why);
+            if let Some(reason) = broken {
+                return call!(self, conn_failed, conn, &reason);
             }
             if n == 0 {
                 // The socket drains only when the target reads, and the target may first need its own output to be read.
@@ -203,9 +203,9 @@ impl Talk {
         println!("{:?}", self.run(vec![(0, [0; 16], CommandData::None)], lun)[0].outcome);
         let mut inquiry = [0; 16];
         (inquiry[0], inquiry[4]) = (0x12, 96);
-        let answer =
+        let reply =
             self.run(vec![(0, inquiry, CommandData::In(std::iter::once(Buf::zeroed(96)).collect()))], lun);
-        println!("{:?} {}", answer[0].outcome, String::from_utf8_lossy(&answer[0].bufs[0][8..36]));
+        println!("{:?} {}", reply[0].outcome, String::from_utf8_lossy(&reply[0].bufs[0][8..36]));
         let rw = |opcode: u8, at: u32, blocks: u16| {
             let mut cdb = [0; 16];
             cdb[0] = opcode;
@@ -239,7 +239,7 @@ impl Talk {
                 };
                 assert!(received as usize == bytes && c.bufs[0][..] == content(i as u64)[..], "read {i}");
             }
-            println!("{count} writes and reads of {bytes} bytes: right, in {:?}", start.elapsed());
+            println!("{count} writes and reads of {bytes} bytes verified in {:?}", start.elapsed());
         }
     }
 }

@@ -28,7 +28,7 @@ impl LunCluster for StubCluster {
     fn ask(&self, _: ClusterRequest) {}
 }
 
-fn life(node: u32) -> NodeIncarnation {
+fn incarnation(node: u32) -> NodeIncarnation {
     NodeIncarnation { cluster: "c".into(), node: NodeId(node), incarnation: Incarnation(1), epoch: Epoch(1) }
 }
 
@@ -43,16 +43,16 @@ fn run(machine: &mut LedgerMachine, posted: &Mutex<Vec<LedgerEvent>>, event: Led
                 LedgerAction::Send(bytes) => {
                     assert!(
                         crate::fences::is_fence_message(&bytes) || LedgerMessage::decode(&bytes).is_some(),
-                        "it sends an invalid message"
+                        "the state machine sent an invalid message"
                     );
                     Some(LedgerEvent::News(GroupEvent::Message { from: NodeId(1), bytes: bytes.into() }))
                 }
-                LedgerAction::Store(kept) => {
-                    assert_eq!(kept.check(), Ok(()), "it stores what it would not read");
+                LedgerAction::Store(ledger) => {
+                    assert_eq!(ledger.check(), Ok(()), "the state machine stored an invalid ledger");
                     Some(LedgerEvent::Stored)
                 }
                 LedgerAction::Enforce(table) => {
-                    assert!(table.is_valid(), "it stores a table that it would not read");
+                    assert!(table.is_valid(), "the state machine stored an invalid fence table");
                     Some(LedgerEvent::Enforced)
                 }
                 LedgerAction::Abort(seat, _, round) => Some(LedgerEvent::Done(seat, round)),
@@ -66,12 +66,13 @@ fn run(machine: &mut LedgerMachine, posted: &Mutex<Vec<LedgerEvent>>, event: Led
 
 /// Must never panic. Parses `data` as a state file, and then as a sequence of records: kind, length and payload.
 pub fn fuzz(data: &[u8]) {
-    let kept = base::stored::from_bytes::<PersistedLedger>(data).ok().filter(|kept| kept.check().is_ok());
+    let ledger =
+        base::stored::from_bytes::<PersistedLedger>(data).ok().filter(|ledger| ledger.check().is_ok());
     let posted = Arc::new(Mutex::new(Vec::new()));
     let to = Arc::clone(&posted);
     let post = move |event| to.lock().unwrap_or_else(PoisonError::into_inner).push(event);
     let mut machine = LedgerMachine::new(
-        kept.map_or(LedgerFile::Missing, LedgerFile::Whole),
+        ledger.map_or(LedgerFile::Missing, LedgerFile::Whole),
         FenceTable::new(1),
         Arc::new(post),
     );
@@ -86,7 +87,7 @@ pub fn fuzz(data: &[u8]) {
     );
     let members = |place, all: &[u32], joined: &[u32], left: &[u32]| {
         let [all, left] = [all, left].map(|ids| ids.iter().copied().map(NodeId).collect());
-        let joined = joined.iter().copied().map(life).collect();
+        let joined = joined.iter().copied().map(incarnation).collect();
         GroupEvent::Members(GroupMembers { place, all, joined, left, feared: Vec::new() })
     };
     // Either the other node joined first and this node has no ledger, or the other node joins second and is sent the ledger.
@@ -106,17 +107,18 @@ pub fn fuzz(data: &[u8]) {
     while let [kind, length, more @ ..] = rest {
         let bytes;
         (bytes, rest) = more.split_at(usize::from(*length).min(more.len()));
-        let say = |head: &[u8]| GroupEvent::Message { from: NodeId(2), bytes: [head, bytes].concat().into() };
-        let news = match kind & 7 {
-            0 => say(&[]),
-            1 => say(&[1]),
+        let message =
+            |head: &[u8]| GroupEvent::Message { from: NodeId(2), bytes: [head, bytes].concat().into() };
+        let group_event = match kind & 7 {
+            0 => message(&[]),
+            1 => message(&[1]),
             2 => members(2, &[1], &[], &[2]),
-            3 => GroupEvent::Harmless(life(2)),
+            3 => GroupEvent::Harmless(incarnation(2)),
             4 => members(3, &[1, 2], &[2], &[]),
             // A message about the served LUN.
-            _ => say(&[1, 5, 1, b'u', 0]),
+            _ => message(&[1, 5, 1, b'u', 0]),
         };
-        run(&mut machine, &posted, LedgerEvent::News(news));
+        run(&mut machine, &posted, LedgerEvent::News(group_event));
     }
     machine.report();
 }

@@ -336,7 +336,7 @@ mod tests {
         assert_eq!(d.paths(), expected);
         assert_eq!(d.backend.units.len(), units + 2);
         // A request for an ID that is in use must not affect the target that has it.
-        assert!(d.failures(&[make(1, "iqn.e", "/e")]).contains("tid 1 is taken"));
+        assert!(d.failures(&[make(1, "iqn.e", "/e")]).contains("tid 1 is already in use"));
         assert_eq!(d.paths(), expected);
     }
 
@@ -435,7 +435,7 @@ mod tests {
             d.control.batch(&Batch { seen, groups, ..Batch::default() }, &mut d.backend, &mut |_| Ok(()));
         let done = done.unwrap();
         assert!(done.met != seen && done.failed[0].is_none());
-        assert!(done.failed[1].as_ref().unwrap().detail.contains("somebody changed target 2"));
+        assert!(done.failed[1].as_ref().unwrap().detail.contains("target 2 was changed by another request"));
         assert_eq!(d.paths().len(), 2);
     }
 
@@ -444,7 +444,9 @@ mod tests {
         let mut d = Daemon::new(&[]);
         for request in [MgmtRequest::new(Mode::Target, Op::Show), MgmtRequest::new(Mode::Plinth, Op::Plinth)]
         {
-            assert!(d.failures(&[vec![request]]).contains("requests that change something"));
+            assert!(
+                d.failures(&[vec![request]]).contains("only contain requests that change the configuration")
+            );
         }
         let bad = MgmtRequest { payload: "batch {".into(), ..MgmtRequest::new(Mode::Plinth, Op::Plinth) };
         assert_eq!(

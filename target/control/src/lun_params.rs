@@ -405,11 +405,11 @@ mod tests {
     #[test]
     fn values_out_of_their_range_are_refused() {
         for (name, value, expected) in [
-            ("lbppbe", "16", "lbppbe=16: a number from 0 to 15 is right"),
-            ("la_lba", "-1", "la_lba=-1: a number from 0 to 16383 is right"),
-            ("rotation_rate", "65536", "rotation_rate=65536: a number from 0 to 65535 is right"),
-            ("iops_limit", "5k", "iops_limit=5k: a number is right, 0 for no limit"),
-            ("readonly", "maybe", "readonly=maybe: 1 or 0, yes or no, is right"),
+            ("lbppbe", "16", "lbppbe=16: expected a number from 0 to 15"),
+            ("la_lba", "-1", "la_lba=-1: expected a number from 0 to 16383"),
+            ("rotation_rate", "65536", "rotation_rate=65536: expected a number from 0 to 65535"),
+            ("iops_limit", "5k", "iops_limit=5k: expected a number, or 0 for no limit"),
+            ("readonly", "maybe", "readonly=maybe: expected 1, 0, yes or no"),
         ] {
             let refusal = LunParameter::find(name).unwrap().change(&format!("{name}={value}"), value);
             assert_eq!(refusal.unwrap_err().detail, expected);

@@ -333,9 +333,12 @@ mod tests {
         };
         assert!(warnings("zero-copy:allow-in-use;shared=x:cluster=y").is_empty());
         for invalid in ["zerocopy", "Zero_Copy", "zero-copy=1"] {
-            assert_eq!(warnings(invalid), [format!("bsopts {invalid:?} is not known; is zero-copy meant?")]);
+            assert_eq!(
+                warnings(invalid),
+                [format!("unknown bsopts entry {invalid:?}; did you mean zero-copy?")]
+            );
         }
-        assert!(warnings("allow-in-use zero-copy")[0].ends_with("with colons between them"));
+        assert!(warnings("allow-in-use zero-copy")[0].ends_with("separated by colons"));
     }
 
     proptest! {

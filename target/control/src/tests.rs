@@ -28,12 +28,12 @@ impl TestDaemon {
     }
 
     /// Sends a request for target 1, LUN 1.
-    fn ask(&mut self, mode: Mode, op: Op, payload: &str) -> Result<String, TgtError> {
+    fn request(&mut self, mode: Mode, op: Op, payload: &str) -> Result<String, TgtError> {
         self.send(&MgmtRequest { tid: 1, lun: 1, payload: payload.to_owned(), ..MgmtRequest::new(mode, op) })
     }
 
     fn ok(&mut self, mode: Mode, op: Op, payload: &str) -> String {
-        self.ask(mode, op, payload).unwrap_or_else(|e| panic!("{mode:?} {op:?} {payload}: {e}"))
+        self.request(mode, op, payload).unwrap_or_else(|e| panic!("{mode:?} {op:?} {payload}: {e}"))
     }
 
     fn all(&mut self) -> String {
@@ -151,11 +151,11 @@ fn error_codes_match_tgt() {
         (Mode::Lld, Op::Stop, "", DriverActive),
     ];
     for (mode, op, payload, error) in cases {
-        assert_eq!(d.ask(mode, op, payload), Err(error), "{mode:?} {op:?} {payload}");
+        assert_eq!(d.request(mode, op, payload), Err(error), "{mode:?} {op:?} {payload}");
     }
     let elsewhere = |mode, op| MgmtRequest { tid: 5, lun: 1, ..MgmtRequest::new(mode, op) };
     assert_eq!(d.send(&elsewhere(Mode::Device, Op::New)), Err(NoTarget));
-    assert_eq!(d.send(&elsewhere(Mode::Device, Op::Delete)), Err(NoLun), "as tgt");
+    assert_eq!(d.send(&elsewhere(Mode::Device, Op::Delete)), Err(NoLun), "tgt also returns NoLun here");
     assert_eq!(d.send(&elsewhere(Mode::Target, Op::Show)), Err(NoTarget));
     assert_eq!(
         d.send(&MgmtRequest { lld: "zork".into(), ..elsewhere(Mode::Target, Op::Show) }),
@@ -181,7 +181,7 @@ fn a_refused_update_changes_nothing() {
     {
         let handle = *d.backend.units.keys().last().unwrap();
         d.backend.prevented = if payload.ends_with("online=0") { vec![handle] } else { Vec::new() };
-        assert!(d.ask(Mode::Device, Op::Update, &format!("targetOps {payload},")).is_err(), "{payload}");
+        assert!(d.request(Mode::Device, Op::Update, &format!("targetOps {payload},")).is_err(), "{payload}");
         assert_eq!(d.control.saved(), before, "{payload}");
         let spec = d.backend.units[&handle].clone();
         assert_eq!((spec.vendor_id.as_str(), spec.readonly, spec.online), ("IET", false, true), "{payload}");
@@ -194,10 +194,10 @@ fn backing_store_can_be_changed_only_offline() {
     let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "");
     assert!(d.all().contains("Removable media: Yes"));
-    assert_eq!(d.ask(Mode::Device, Op::Update, "targetOps online=1,"), Err(TgtError::InvalidRequest));
+    assert_eq!(d.request(Mode::Device, Op::Update, "targetOps online=1,"), Err(TgtError::InvalidRequest));
     d.ok(Mode::Device, Op::Update, "targetOps path=/x,");
     assert!(d.all().contains("path: /x"));
-    assert_eq!(d.ask(Mode::Device, Op::Update, "targetOps path=/y,"), Err(TgtError::InvalidRequest));
+    assert_eq!(d.request(Mode::Device, Op::Update, "targetOps path=/y,"), Err(TgtError::InvalidRequest));
     d.ok(Mode::Device, Op::Update, "targetOps online=0,path=/y,");
     assert!(d.all().contains("path: /y"));
 }
@@ -207,7 +207,7 @@ fn data_loss_is_accepted_only_by_setting_lun_back_online() {
     let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "path=/x");
     d.ok(Mode::Device, Op::Update, "targetOps online=1,");
-    assert!(d.ask(Mode::Device, Op::Update, "targetOps online=0,path=/missing,").is_err());
+    assert!(d.request(Mode::Device, Op::Update, "targetOps online=0,path=/missing,").is_err());
     d.ok(Mode::Device, Op::Update, "targetOps online=0,");
     assert_eq!(d.backend.accepted, []);
     d.ok(Mode::Device, Op::Update, "targetOps online=1,");
@@ -221,8 +221,8 @@ fn deleting_busy_target_requires_force() {
     d.session(1, 4);
     let handle = *d.backend.units.keys().last().unwrap();
     d.backend.busy.push(handle);
-    assert_eq!(d.ask(Mode::Device, Op::Delete, ""), Err(TgtError::LunActive));
-    assert_eq!(d.ask(Mode::Target, Op::Delete, ""), Err(TgtError::TargetActive));
+    assert_eq!(d.request(Mode::Device, Op::Delete, ""), Err(TgtError::LunActive));
+    assert_eq!(d.request(Mode::Target, Op::Delete, ""), Err(TgtError::TargetActive));
     let force = MgmtRequest { tid: 1, force: true, ..MgmtRequest::new(Mode::Target, Op::Delete) };
     d.send(&force).unwrap();
     assert!(d.backend.units.is_empty() && d.backend.sessions.is_empty());
@@ -255,9 +255,9 @@ fn address_and_name_in_one_bind_are_added_atomically() {
     assert!(acl.admits("iqn.n", "10.1.1.1".parse().unwrap()));
     assert!(!acl.admits("iqn.m", "10.1.1.1".parse().unwrap()));
     assert!(!acl.admits("iqn.n", "11.1.1.1".parse().unwrap()));
-    let again = d.ask(Mode::Target, Op::Bind, "initiator-address=11.0.0.0/8,initiator-name=iqn.n");
+    let again = d.request(Mode::Target, Op::Bind, "initiator-address=11.0.0.0/8,initiator-name=iqn.n");
     assert_eq!(again, Err(TgtError::AclExists));
-    assert!(!d.all().contains("11.0.0.0/8"), "half of a refused request");
+    assert!(!d.all().contains("11.0.0.0/8"), "a refused request was partially applied");
 }
 
 #[test]
@@ -343,7 +343,7 @@ fn json_output_is_valid_and_omits_secrets() {
     d.ok(Mode::Account, Op::New, "user=bob,password=hush");
     d.ok(Mode::Account, Op::Bind, "user=bob");
     d.session(1, 3);
-    let ask = |d: &mut TestDaemon, what: &str| {
+    let query = |d: &mut TestDaemon, what: &str| {
         let mut r = MgmtRequest {
             payload: what.into(),
             sid: 3,
@@ -363,13 +363,13 @@ fn json_output_is_valid_and_omits_secrets() {
         "json connection show",
         "json session stat",
     ] {
-        let text = ask(&mut d, what).unwrap_or_else(|e| panic!("{what}: {e}"));
+        let text = query(&mut d, what).unwrap_or_else(|e| panic!("{what}: {e}"));
         serde_json::from_str::<serde_json::Value>(&text).unwrap();
         assert!(!text.contains("hush"), "{what}");
     }
-    assert!(ask(&mut d, "stat-text lu").unwrap().contains("All initiators"));
-    assert!(ask(&mut d, "json zork").is_err() && ask(&mut d, "zork").is_err());
-    let state = ask(&mut d, "state").unwrap();
+    assert!(query(&mut d, "stat-text lu").unwrap().contains("All initiators"));
+    assert!(query(&mut d, "json zork").is_err() && query(&mut d, "zork").is_err());
+    let state = query(&mut d, "state").unwrap();
     assert_eq!(SavedState::from_json(&state).unwrap(), d.control.saved());
     assert!(state.contains("hush"));
 }

@@ -285,12 +285,12 @@ mod tests {
             ("tgtimg", 22, "specify the operation type"),
             ("tgtimg --op zork", 1, "unknown operation: zork"),
             ("tgtimg --op new", 22, "specify a newly created file"),
-            ("tgtimg --op new -f x", 22, "no tape images"),
+            ("tgtimg --op new -f x", 22, "tape images are not supported"),
             ("tgtimg --op new -f x -Y disk", 22, "Missing media type: DISK"),
             ("tgtimg --op new -f x -Y disk -t zork", 22, "Media type must be DISK"),
             ("tgtimg --op new -f x -Y disk -t disk", 22, "Missing the capacity param"),
             ("tgtimg --op new -f x -Y disk -t disk -s 0", 3, "Capacity must be > 0"),
-            ("tgtimg --op new -f x -Y disk -t disk -s 5G", 22, "megabytes is right"),
+            ("tgtimg --op new -f x -Y disk -t disk -s 5G", 22, "expected a number of megabytes"),
             ("tgtimg foo", 22, "unrecognized option 'foo'"),
         ] {
             let (got, out, err) = tgtimg(line);

@@ -587,7 +587,7 @@ mod tests {
         );
         let refused = check(true, None, false, false).unwrap_err();
         assert!(
-            refused.contains("read-only already, as /dev/loop3; `plinth detach /dev/loop3`"),
+            refused.contains("is already attached read-only, as /dev/loop3; run `plinth detach /dev/loop3`"),
             "{refused}"
         );
         assert!(check(false, None, true, false).is_err());

@@ -55,8 +55,8 @@ fn detach_check(device: &Path) -> impl Fn() -> bool {
 }
 
 fn a_file_system_lives_on_it() {
-    let stage = AttachFixture::new();
-    let attached = stage.attach("disk", MemoryDevice::new(256 << 20, 512));
+    let fixture = AttachFixture::new();
+    let attached = fixture.attach("disk", MemoryDevice::new(256 << 20, 512));
     let (device, is_detached) = (text(&attached.path), detach_check(&attached.path));
     run("mkfs.ext4", &["-q", "-F", device]);
     let mount = Mount::new(&attached.path);
@@ -70,25 +70,25 @@ fn a_file_system_lives_on_it() {
         "--verify_state_save=0",
     ];
     run("fio", &[&["--name=verify", "--ioengine=libaio", "--directory", mount.path()], &load[..]].concat());
-    let used = stage.attacher.in_use("disk").unwrap();
+    let used = fixture.attacher.in_use("disk").unwrap();
     assert_eq!(used, format!("is mounted at {}", mount.path()));
-    let refused = stage.attacher.detach("disk", false).unwrap_err();
+    let refused = fixture.attacher.detach("disk", false).unwrap_err();
     assert!(
         matches!(&refused, AttachError::Busy { name, by, .. } if name == "disk" && *by == used),
         "{refused}"
     );
     drop(mount);
     run("e2fsck", &["-fn", device]);
-    stage.attacher.detach("disk", false).unwrap();
-    assert_eq!(stage.attacher.list(), []);
+    fixture.attacher.detach("disk", false).unwrap();
+    assert_eq!(fixture.attacher.list(), []);
     assert!(is_detached(), "the loop device is still set up");
-    assert!(matches!(stage.attacher.detach("disk", false), Err(AttachError::NotAttached(_))));
+    assert!(matches!(fixture.attacher.detach("disk", false), Err(AttachError::NotAttached(_))));
 }
 
 fn discards_and_flushes_reach_the_device() {
-    let stage = AttachFixture::new();
+    let fixture = AttachFixture::new();
     let device = TestDevice::new(64 << 20, 4096);
-    let attached = stage.attach("disk", device.clone());
+    let attached = fixture.attach("disk", device.clone());
     let path = text(&attached.path);
     assert_eq!(run("blockdev", &["--getss", path]).trim(), "4096");
     let file = direct(&attached.path, true);
@@ -103,36 +103,36 @@ fn discards_and_flushes_reach_the_device() {
     // The loop driver has no FUA: the kernel flushes after the write.
     let durable =
         device.switches.flushes.load(Ordering::Relaxed) > before || attached.backend == Backend::Nbd;
-    assert!(durable, "a write by O_DSYNC was not flushed");
+    assert!(durable, "an O_DSYNC write was not flushed");
     run("blkdiscard", &["-o", "1048576", "-l", "32768", path]);
     assert_eq!(device.switches.zeroed_bytes.load(Ordering::Relaxed), 32768);
     run("blkdiscard", &["-z", "-o", "1081344", "-l", "4096", path]);
     // An older NBD driver sends zeroes as ordinary writes.
     let zeroed = device.switches.zeroed_bytes.load(Ordering::Relaxed);
     assert!(zeroed == 36864 || attached.backend == Backend::Nbd, "{zeroed} bytes were zeroed");
-    let mut back = Buf::zeroed(65536);
-    file.read_exact_at(&mut back, 1 << 20).unwrap();
-    assert!(back[..36864].iter().all(|b| *b == 0) && back[36864..].iter().all(|b| *b == 7));
+    let mut read_back = Buf::zeroed(65536);
+    file.read_exact_at(&mut read_back, 1 << 20).unwrap();
+    assert!(read_back[..36864].iter().all(|b| *b == 0) && read_back[36864..].iter().all(|b| *b == 7));
 }
 
 fn device_without_discard_offers_none() {
-    let stage = AttachFixture::new();
+    let fixture = AttachFixture::new();
     let device = TestDevice::new(64 << 20, 512);
     device.switches.lacks_discard.store(true, Ordering::Relaxed);
-    let attached = stage.attach("disk", device.clone());
+    let attached = fixture.attach("disk", device.clone());
     assert_eq!(run("lsblk", &["-nbo", "DISC-MAX", text(&attached.path)]).trim(), "0");
     let file = direct(&attached.path, true);
     file.write_all_at(&Buf::copy_of(&[7; 4096]), 0).unwrap();
     run("blkdiscard", &["-z", "-l", "4096", text(&attached.path)]);
-    let mut back = Buf::copy_of(&[1; 4096]);
-    file.read_exact_at(&mut back, 0).unwrap();
-    assert!(back.iter().all(|byte| *byte == 0));
+    let mut read_back = Buf::copy_of(&[1; 4096]);
+    file.read_exact_at(&mut read_back, 0).unwrap();
+    assert!(read_back.iter().all(|byte| *byte == 0));
 }
 
 fn errors_come_out_as_what_they_are() {
-    let stage = AttachFixture::new();
+    let fixture = AttachFixture::new();
     let device = TestDevice::new(64 << 20, 512);
-    let attached = stage.attach("disk", device.clone());
+    let attached = fixture.attach("disk", device.clone());
     // The NBD driver reports every error as EIO.
     let only = (attached.backend == Backend::Nbd).then_some(libc::EIO);
     device.switches.faulty.store(true, Ordering::Relaxed);
@@ -149,9 +149,10 @@ fn errors_come_out_as_what_they_are() {
 }
 
 fn read_only_is_read_only() {
-    let stage = AttachFixture::new();
+    let fixture = AttachFixture::new();
     let options = AttachOptions { read_only: true, ..options() };
-    let attached = stage.attacher.attach("disk", Arc::new(MemoryDevice::new(8 << 20, 512)), options).unwrap();
+    let attached =
+        fixture.attacher.attach("disk", Arc::new(MemoryDevice::new(8 << 20, 512)), options).unwrap();
     assert!(attached.read_only);
     assert_eq!(run("blockdev", &["--getro", text(&attached.path)]).trim(), "1");
     let mut buf = Buf::zeroed(4096);
@@ -161,9 +162,9 @@ fn read_only_is_read_only() {
 }
 
 fn a_new_size_reaches_the_block_device() {
-    let stage = AttachFixture::new();
+    let fixture = AttachFixture::new();
     let device = MemoryDevice::new(8 << 20, 512);
-    let attached = stage.attach("disk", device.clone());
+    let attached = fixture.attach("disk", device.clone());
     assert_eq!(sectors(&attached.path), (8 << 20) / 512);
     for mib in [64, 24, 128u64] {
         device.resize(mib << 20);
@@ -174,26 +175,26 @@ fn a_new_size_reaches_the_block_device() {
 }
 
 fn taken_down_by_others_it_is_attached_anew() {
-    let stage = AttachFixture::new();
+    let fixture = AttachFixture::new();
     let device = MemoryDevice::new(8 << 20, 512);
-    let attached = stage.attach("disk", device.clone());
+    let attached = fixture.attach("disk", device.clone());
     if attached.backend == Backend::Nbd {
-        return println!("nbd devices are taken down by netlink alone");
+        return println!("skipped: an NBD device can only be removed through netlink");
     }
     let is_detached = detach_check(&attached.path);
     run("losetup", &["-d", text(&attached.path)]);
-    wait_for("the end of the loop device", is_detached);
-    let again = stage.attach("disk", device);
+    wait_for("the loop device is removed", is_detached);
+    let again = fixture.attach("disk", device);
     assert_eq!(sectors(&again.path), (8 << 20) / 512);
-    stage.attacher.detach("disk", false).unwrap();
+    fixture.attacher.detach("disk", false).unwrap();
 }
 
 fn attached_once_whoever_asks() {
-    let stage = AttachFixture::new();
+    let fixture = AttachFixture::new();
     let device: Arc<dyn block::BlockDevice> = Arc::new(MemoryDevice::new(8 << 20, 512));
     let all: Vec<_> = std::thread::scope(|scope| {
         let one = |n: u32| {
-            let (attacher, device) = (&stage.attacher, Arc::clone(&device));
+            let (attacher, device) = (&fixture.attacher, Arc::clone(&device));
             scope.spawn(move || attacher.attach(&format!("disk{}", n % 2), device, options()).unwrap())
         };
         let threads: Vec<_> = (0..6).map(one).collect();
@@ -204,15 +205,15 @@ fn attached_once_whoever_asks() {
     paths.dedup();
     assert_eq!(paths.len(), 2, "{paths:?}");
     assert_ne!(paths[0].1, paths[1].1);
-    assert_eq!(stage.attacher.list().len(), 2);
+    assert_eq!(fixture.attacher.list().len(), 2);
 }
 
 fn force_ends_what_waits_for_ever() {
     // With 256 or more deviceless file systems, the kernel's name for a FUSE connection differs from its device number.
     let _many: Vec<_> = (0..300).map(|_| mounted_nowhere()).collect();
-    let stage = AttachFixture::new();
+    let fixture = AttachFixture::new();
     let device = TestDevice::new(64 << 20, 512);
-    let attached = stage.attach("disk", device.clone());
+    let attached = fixture.attach("disk", device.clone());
     run("mkfs.ext4", &["-q", "-F", text(&attached.path)]);
     let mount = Mount::new(&attached.path);
     device.switches.stuck.store(true, Ordering::Relaxed);
@@ -221,32 +222,32 @@ fn force_ends_what_waits_for_ever() {
         let mut buf = Buf::zeroed(4096);
         direct(&path, false).read_exact_at(&mut buf, 32 << 20)
     });
-    wait_for("a reader that waits", || device.switches.waiting.load(Ordering::Relaxed) > 0);
-    assert!(matches!(stage.attacher.detach("disk", false), Err(AttachError::Busy { .. })));
+    wait_for("the read is stalled", || device.switches.waiting.load(Ordering::Relaxed) > 0);
+    assert!(matches!(fixture.attacher.detach("disk", false), Err(AttachError::Busy { .. })));
     let is_detached = detach_check(&attached.path);
-    stage.attacher.detach("disk", true).unwrap();
+    fixture.attacher.detach("disk", true).unwrap();
     assert!(reader.join().unwrap().is_err());
-    assert_eq!(stage.attacher.list(), []);
+    assert_eq!(fixture.attacher.list(), []);
     drop(mount);
-    wait_for("the end of the loop device", is_detached);
+    wait_for("the loop device is removed", is_detached);
 }
 
 fn a_device_that_never_answers_is_not_attached() {
-    let stage = AttachFixture::new();
-    if stage.attach("probe", MemoryDevice::new(1 << 20, 512)).backend == Backend::Nbd {
-        return println!("an nbd device is attached without a question to it");
+    let fixture = AttachFixture::new();
+    if fixture.attach("probe", MemoryDevice::new(1 << 20, 512)).backend == Backend::Nbd {
+        return println!("skipped: attaching an NBD device sends it no request");
     }
-    stage.attacher.detach("probe", false).unwrap();
+    fixture.attacher.detach("probe", false).unwrap();
     // An unusual size identifies this device on the host.
     let size = (64 << 20) + 137 * 512;
     let device = TestDevice::new(size, 512);
     device.switches.stuck.store(true, Ordering::Relaxed);
-    let refused = stage.attacher.attach("disk", Arc::new(device), options()).unwrap_err();
+    let refused = fixture.attacher.attach("disk", Arc::new(device), options()).unwrap_err();
     let late =
         matches!(&refused, AttachError::System { source, .. } if source.kind() == io::ErrorKind::TimedOut);
     assert!(late, "{refused}");
-    assert_eq!(stage.attacher.list(), []);
-    wait_for("the end of the loop device", || {
+    assert_eq!(fixture.attacher.list(), []);
+    wait_for("the loop device is removed", || {
         let mut disks = std::fs::read_dir("/sys/block").unwrap().flatten();
         !disks.any(|disk| {
             let sectors = std::fs::read_to_string(disk.path().join("size"));
@@ -267,7 +268,7 @@ fn killed_under_load_it_goes_on() {
     let resends = seconds == "50" || daemon.resends();
     run("mkfs.ext4", &["-q", "-F", text(&device)]);
     let mount = resends.then(|| Mount::new(&device));
-    let place = match &mount {
+    let target_args = match &mount {
         Some(mount) => {
             vec!["--directory", mount.path(), "--verify=crc32c", "--verify_state_save=0", "--fsync=64"]
         }
@@ -285,12 +286,12 @@ fn killed_under_load_it_goes_on() {
         "--runtime",
         seconds,
     ];
-    let load = background("fio", &[&load[..], &place[..]].concat());
+    let load = background("fio", &[&load[..], &target_args[..]].concat());
     for _ in 0..kills {
         std::thread::sleep(Duration::from_millis(900));
         daemon.kill();
         daemon = Daemon::start(dir.path(), &image);
-        assert_eq!(daemon.device, device, "another block device after the restart");
+        assert_eq!(daemon.device, device, "the block device changed across the restart");
     }
     if resends {
         load.succeeds();
@@ -334,12 +335,12 @@ fn without_its_keeper_it_is_given_up() {
     let mut daemon = Daemon::start(dir.path(), &image);
     if text(&daemon.device).starts_with("/dev/nbd") {
         daemon.stop();
-        return println!("nobody keeps an nbd device but the kernel");
+        return println!("skipped: the kernel holds an NBD device, so there is no helper");
     }
     let first = daemon.holder();
     // If only the helper is killed, the daemon replaces it immediately, and nothing is lost.
     first.kill();
-    wait_for("another keeper", || daemon.find_keeper().is_some_and(|k| k.pid != first.pid));
+    wait_for("a new helper process", || daemon.find_holder().is_some_and(|k| k.pid != first.pid));
     daemon.kill();
     daemon = Daemon::start(dir.path(), &image);
     let mut buf = Buf::zeroed(4096);

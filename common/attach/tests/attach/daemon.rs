@@ -16,16 +16,16 @@ use crate::helpers::{Process, options, state, text};
 
 /// Implements `daemon ROOT IMAGE`. The image `memory` is a 1 GiB memory device. Prints the block device's path once it is
 /// attached, and stops at the end of stdin.
-pub fn run(words: &[&str]) -> ExitCode {
-    let [root, image] = words else { return ExitCode::from(2) };
+pub fn run(arguments: &[&str]) -> ExitCode {
+    let [root, image] = arguments else { return ExitCode::from(2) };
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let reactor = ReactorThread::start("home").expect("a home");
-    let attacher = Attacher::start(&reactor, &Root::new(*root)).expect("an attacher");
+    let reactor = ReactorThread::start("reactor").expect("the reactor must start");
+    let attacher = Attacher::start(&reactor, &Root::new(*root)).expect("the attacher must start");
     let device: Arc<dyn BlockDevice> = match *image {
         "memory" => Arc::new(MemoryDevice::new(1 << 30, 512)),
         image => Arc::new(open(Path::new(image))),
     };
-    let attached = attacher.attach("image", device, options()).expect("attached");
+    let attached = attacher.attach("image", device, options()).expect("the image must be attached");
     println!("{}", attached.path.display());
     let _ = std::io::stdin().read_to_end(&mut Vec::new());
     attacher.stop(Duration::from_secs(10));
@@ -99,11 +99,11 @@ impl Daemon {
         texts.into_iter().any(|t| t.contains("\"resends\":true"))
     }
 
-    pub fn find_keeper(&self) -> Option<Process> {
+    pub fn find_holder(&self) -> Option<Process> {
         Process::find(&[helper::COMMAND, "hold", text(&state(&self.root))])
     }
 
     pub fn holder(&self) -> Process {
-        self.find_keeper().expect("a keeping process")
+        self.find_holder().expect("the helper process must be running")
     }
 }

@@ -23,7 +23,7 @@ fn command(program: &str, arguments: &[&str]) -> Command {
     command
 }
 
-fn judge(program: &str, output: &Output) -> String {
+fn checked_stdout(program: &str, output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{program}: {}\n{text}{errors}", output.status);
@@ -32,7 +32,7 @@ fn judge(program: &str, output: &Output) -> String {
 
 /// Runs a program that must succeed, and returns its stdout.
 pub fn run(program: &str, arguments: &[&str]) -> String {
-    judge(program, &command(program, arguments).output().unwrap())
+    checked_stdout(program, &command(program, arguments).output().unwrap())
 }
 
 /// A program that runs in the background.
@@ -50,7 +50,7 @@ impl BackgroundProcess {
     }
 
     pub fn succeeds(self) {
-        judge(&self.0, &self.1.wait_with_output().unwrap());
+        checked_stdout(&self.0, &self.1.wait_with_output().unwrap());
     }
 }
 
@@ -91,7 +91,7 @@ pub fn backend() -> Option<Backend> {
     Some(match name.as_str() {
         "fuse" => Backend::Fuse,
         "nbd" => Backend::Nbd,
-        other => panic!("PLINTH_ATTACH_BACKEND={other}: there are fuse and nbd"),
+        other => panic!("PLINTH_ATTACH_BACKEND={other}: expected fuse or nbd"),
     })
 }
 
@@ -109,7 +109,7 @@ pub struct AttachFixture {
 impl AttachFixture {
     pub fn new() -> AttachFixture {
         let _root = tempfile::tempdir().unwrap();
-        let reactor = ReactorThread::start("home").unwrap();
+        let reactor = ReactorThread::start("reactor").unwrap();
         let attacher = Attacher::start(&reactor, &Root::new(_root.path())).unwrap();
         AttachFixture { reactor, attacher, _root }
     }

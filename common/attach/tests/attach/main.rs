@@ -35,7 +35,7 @@ fn trial(&(name, case): &cases::Case) -> Trial {
     Trial::test(format!("needs_root::{name}"), move || {
         let fuse = helpers::backend() == Some(plinth_attach::Backend::Nbd)
             || std::path::Path::new("/dev/fuse").exists();
-        assert!(fuse, "there is no /dev/fuse, which these tests attach devices by");
+        assert!(fuse, "these tests require /dev/fuse");
         assert!(rustix::process::geteuid().is_root(), "only root can attach devices");
         case();
         Ok(())

@@ -32,13 +32,13 @@ impl Drop for Cleanup {
     }
 }
 
-fn ends_namespace(kills_keeper: bool) {
+fn ends_namespace(kills_helper: bool) {
     let dir = tempfile::tempdir().unwrap();
     let mut daemon = Daemon::start_unshared(dir.path(), Path::new("memory"));
     let (device, process) = (daemon.device.clone(), daemon.process());
     if text(&device).starts_with("/dev/nbd") {
         daemon.stop();
-        return println!("the kernel keeps an nbd device, and no process can release it");
+        return println!("skipped: the kernel holds an NBD device, so no process can release it");
     }
     let number = run("losetup", &["-n", "-O", "BACK-MAJ:MIN", text(&device)]);
     let (major, minor) = number.trim().split_once(':').unwrap();
@@ -49,11 +49,11 @@ fn ends_namespace(kills_keeper: bool) {
     run("mkfs.ext4", &["-q", "-F", text(&device), "16M"]);
     run("nsenter", &["--mount", "--target", &process.pid.to_string(), "mount", text(&device), text(&at)]);
     std::fs::write(format!("/proc/{}/root{}/dirty", process.pid, at.display()), "dirty").unwrap();
-    if kills_keeper {
+    if kills_helper {
         let holder = daemon.holder();
         process.stop();
         holder.kill();
-        wait_for("the keeper has left the namespace", || {
+        wait_for("the helper has left the namespace", || {
             std::fs::read_link(format!("/proc/{}/ns/mnt", holder.pid)).is_err()
         });
     }

@@ -60,7 +60,7 @@ struct CompletedRequests(RefCell<BTreeMap<u64, Result<(), IoErrorKind>>>);
 impl CompletionHandler for CompletedRequests {
     fn complete(&self, token: u64, request: Request) {
         let before = self.0.borrow_mut().insert(token, request.result.map_err(|e| e.kind));
-        assert_eq!(before, None, "request {token} ended twice");
+        assert_eq!(before, None, "request {token} completed twice");
     }
 }
 
@@ -93,7 +93,7 @@ impl Rig {
     }
 
     /// Runs one loop iteration, which completes all requests that the device holds.
-    fn turn(&self) {
+    fn run_iteration(&self) {
         self.context.calls.answer();
         for (memory, request) in self.held.0.take() {
             memory.submit(request);
@@ -101,14 +101,14 @@ impl Rig {
         self.context.completions.run();
     }
 
-    fn end_of(&self, token: u64) -> Option<Result<(), IoErrorKind>> {
+    fn result_of(&self, token: u64) -> Option<Result<(), IoErrorKind>> {
         self.ended.0.borrow().get(&token).copied()
     }
 
     fn settled(&self) -> Arc<AtomicBool> {
         let flag: Arc<AtomicBool> = Arc::default();
-        let told = Arc::clone(&flag);
-        self.gate.when_drained(move || told.store(true, Ordering::Relaxed));
+        let callback_flag = Arc::clone(&flag);
+        self.gate.when_drained(move || callback_flag.store(true, Ordering::Relaxed));
         flag
     }
 }
@@ -137,20 +137,20 @@ fn frozen_gate_keeps_requests_in_order() {
     assert!(rig.gate.set(GateState::Frozen { epoch: 1 }));
     (1..=3).for_each(|n| rig.submit(&channel, n, write(0, n as u8)));
     channel.recall(2);
-    rig.turn();
-    assert_eq!((rig.end_of(1), rig.end_of(2)), (None, Some(Err(IoErrorKind::Frozen))));
+    rig.run_iteration();
+    assert_eq!((rig.result_of(1), rig.result_of(2)), (None, Some(Err(IoErrorKind::Frozen))));
     assert!(rig.gate.set(GateState::Open { epoch: 1 }));
     // This write arrives before the channel is notified that the gate has opened, but is still ordered after the others.
     rig.submit(&channel, 4, write(0, 4));
     let order: Vec<u8> = rig.held.0.borrow().iter().map(|(_, request)| request.bufs[0][0]).collect();
     assert_eq!(order, [1, 3, 4]);
-    rig.turn();
-    assert_eq!(rig.end_of(4), Some(Ok(())));
+    rig.run_iteration();
+    assert_eq!(rig.result_of(4), Some(Ok(())));
     assert!(rig.gate.set(GateState::Frozen { epoch: 2 }));
     rig.submit(&channel, 5, write(0, 5));
     drop(channel);
-    rig.turn();
-    assert_eq!(rig.end_of(5), Some(Err(IoErrorKind::Gone)));
+    rig.run_iteration();
+    assert_eq!(rig.result_of(5), Some(Err(IoErrorKind::Gone)));
 }
 
 #[test]
@@ -167,20 +167,20 @@ fn fence_settles_after_in_flight_requests_complete() {
     rig.submit(&idle, 4, Request::flush());
     rig.context.completions.run();
     for refused in 2..=4 {
-        assert_eq!(rig.end_of(refused), Some(Err(IoErrorKind::Fenced)), "request {refused}");
+        assert_eq!(rig.result_of(refused), Some(Err(IoErrorKind::Fenced)), "request {refused}");
     }
-    assert!(!settled.load(Ordering::Relaxed), "a write is still under way");
-    rig.turn();
-    assert_eq!(rig.end_of(1), Some(Ok(())));
+    assert!(!settled.load(Ordering::Relaxed), "a write is still in flight");
+    rig.run_iteration();
+    assert_eq!(rig.result_of(1), Some(Ok(())));
     assert!(settled.load(Ordering::Relaxed));
     assert!(rig.gate.set(GateState::Open { epoch: 2 }));
     rig.submit(&channel, 5, write(0, 5));
     rig.submit(&rig.channel(), 6, write(0, 6));
     rig.submit(&late, 7, write(0, 7));
-    rig.turn();
-    assert_eq!(rig.end_of(5), Some(Err(IoErrorKind::Fenced)), "opened before the fence");
-    assert_eq!(rig.end_of(6), Some(Ok(())));
-    assert_eq!(rig.end_of(7), Some(Err(IoErrorKind::Fenced)), "opened during the fence");
+    rig.run_iteration();
+    assert_eq!(rig.result_of(5), Some(Err(IoErrorKind::Fenced)), "opened before the fence");
+    assert_eq!(rig.result_of(6), Some(Ok(())));
+    assert_eq!(rig.result_of(7), Some(Err(IoErrorKind::Fenced)), "opened during the fence");
 }
 
 #[test]
@@ -192,8 +192,8 @@ fn fence_waits_for_requests_but_not_for_idle_thread() {
     rig.context.calls.rest();
     assert!(rig.gate.set(GateState::Frozen { epoch: 1 }));
     let frozen = rig.settled();
-    assert!(!frozen.load(Ordering::Relaxed), "a write is under way");
-    rig.turn();
+    assert!(!frozen.load(Ordering::Relaxed), "a write is in flight");
+    rig.run_iteration();
     assert!(frozen.load(Ordering::Relaxed));
     rig.context.calls.rest();
     assert!(rig.gate.set(GateState::Open { epoch: 1 }));
@@ -201,11 +201,11 @@ fn fence_waits_for_requests_but_not_for_idle_thread() {
     rig.submit(&channel, 2, write(0, 2));
     assert!(rig.gate.set(GateState::Fenced { epoch: 2 }));
     let fenced = rig.settled();
-    assert!(!fenced.load(Ordering::Relaxed), "it rests no more");
+    assert!(!fenced.load(Ordering::Relaxed), "the thread is no longer idle");
     rig.submit(&channel, 3, write(0, 3));
-    rig.turn();
+    rig.run_iteration();
     assert!(fenced.load(Ordering::Relaxed));
-    assert_eq!((rig.end_of(2), rig.end_of(3)), (Some(Ok(())), Some(Err(IoErrorKind::Fenced))));
+    assert_eq!((rig.result_of(2), rig.result_of(3)), (Some(Ok(())), Some(Err(IoErrorKind::Fenced))));
 }
 
 #[test]
@@ -215,8 +215,8 @@ fn reads_pass_fence_if_policy_allows() {
     assert!(rig.gate.set(GateState::Fenced { epoch: 1 }));
     rig.submit(&channel, 1, Request::read(0, std::iter::once(rig.context.pool.get(512)).collect()));
     rig.submit(&channel, 2, Request::new(Op::Discard, 0, BLOCK));
-    rig.turn();
-    assert_eq!((rig.end_of(1), rig.end_of(2)), (Some(Ok(())), Some(Err(IoErrorKind::Fenced))));
+    rig.run_iteration();
+    assert_eq!((rig.result_of(1), rig.result_of(2)), (Some(Ok(())), Some(Err(IoErrorKind::Fenced))));
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn dropped_channel_delays_fence_until_its_requests_complete() {
     let settled = rig.settled();
     rig.context.calls.answer();
     assert!(!settled.load(Ordering::Relaxed));
-    rig.turn();
+    rig.run_iteration();
     assert!(settled.load(Ordering::Relaxed));
 }
 
@@ -240,7 +240,7 @@ enum Mutation {
     /// Writes bypass the gate.
     Bypass,
     /// The next incarnation starts as soon as the gate is fenced, without waiting for requests in flight.
-    Hasty,
+    SkipDrain,
     /// A fenced incarnation continues through a new channel.
     Revived,
 }
@@ -263,11 +263,11 @@ impl Model {
         let random = SeededRandom::new(seed);
         let mut model =
             Model { rig, random, mutation, channels: Vec::new(), epoch: 0, fence: None, tokens: 0 };
-        model.begin_life();
+        model.start_incarnation();
         model
     }
 
-    fn begin_life(&mut self) {
+    fn start_incarnation(&mut self) {
         let channel = match self.mutation {
             Mutation::Bypass => self.rig.device.below.open(&self.rig.context).unwrap(),
             _ => self.rig.channel(),
@@ -279,33 +279,33 @@ impl Model {
     }
 
     fn write(&mut self) {
-        let life = self.random.below(self.channels.len() as u64) as usize;
+        let incarnation = self.random.below(self.channels.len() as u64) as usize;
         self.tokens += 1;
         let at = self.random.below(64);
-        self.rig.submit(&self.channels[life], self.tokens, write(at, life as u8));
+        self.rig.submit(&self.channels[incarnation], self.tokens, write(at, incarnation as u8));
     }
 
     /// Executes one request that the device holds. Returns whether it wrote data from a superseded incarnation.
-    fn end_one(&mut self) -> bool {
+    fn execute_one(&mut self) -> bool {
         let mut held = self.rig.held.0.borrow_mut();
         if held.is_empty() {
             return false;
         }
         let at = self.random.below(held.len() as u64) as usize;
         let (memory, request) = held.swap_remove(at);
-        let life = usize::from(request.bufs[0][0]);
+        let incarnation = usize::from(request.bufs[0][0]);
         memory.submit(request);
-        life + 1 < self.channels.len()
+        incarnation + 1 < self.channels.len()
     }
 
-    fn move_gate(&mut self) {
-        let hasty = self.mutation == Mutation::Hasty;
+    fn change_gate_state(&mut self) {
+        let skips_drain = self.mutation == Mutation::SkipDrain;
         match &self.fence {
-            Some(settled) if settled.load(Ordering::Relaxed) || hasty => {
+            Some(settled) if settled.load(Ordering::Relaxed) || skips_drain => {
                 self.epoch += 1;
                 assert!(self.rig.gate.set(GateState::Open { epoch: self.epoch }));
                 self.fence = None;
-                self.begin_life();
+                self.start_incarnation();
             }
             Some(_) => {}
             None if self.random.below(2) == 0 => {
@@ -335,7 +335,7 @@ impl Model {
             match self.random.below(10) {
                 0..4 => self.write(),
                 4..7 => {
-                    if self.end_one() {
+                    if self.execute_one() {
                         self.abandon();
                         return false;
                     }
@@ -343,17 +343,17 @@ impl Model {
                 7 if self.random.below(4) == 0 => self.rig.context.calls.rest(),
                 7 => self.rig.context.calls.answer(),
                 8 => drop(self.rig.context.completions.run()),
-                _ => self.move_gate(),
+                _ => self.change_gate_state(),
             }
         }
         while self.fence.is_some() {
-            self.rig.turn();
-            self.move_gate();
+            self.rig.run_iteration();
+            self.change_gate_state();
         }
         assert!(self.rig.gate.set(GateState::Open { epoch: self.epoch + 1 }));
-        self.rig.turn();
-        self.rig.turn();
-        assert_eq!(self.rig.ended.0.borrow().len() as u64, self.tokens, "a request got lost");
+        self.rig.run_iteration();
+        self.rig.run_iteration();
+        assert_eq!(self.rig.ended.0.borrow().len() as u64, self.tokens, "a request never completed");
         true
     }
 }
@@ -362,7 +362,7 @@ impl Model {
 fn fenced_writes_never_reach_disk_and_mutations_are_detected() {
     let holds = |mutation| (0..200).all(|seed| Model::new(seed, mutation).run());
     assert!(holds(Mutation::None));
-    for broken in [Mutation::Bypass, Mutation::Hasty, Mutation::Revived] {
-        assert!(!holds(broken), "{broken:?} was not noticed");
+    for broken in [Mutation::Bypass, Mutation::SkipDrain, Mutation::Revived] {
+        assert!(!holds(broken), "{broken:?} was not detected");
     }
 }

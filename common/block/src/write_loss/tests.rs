@@ -39,8 +39,8 @@ impl Rig {
             completions: ChannelContext::in_memory_only().completions,
             ..MockDevice::default()
         });
-        let asked = Rc::clone(&bench);
-        let writeback_error: WritebackErrorCheck = Box::new(move || asked.writeback_error.take());
+        let device = Rc::clone(&bench);
+        let writeback_error: WritebackErrorCheck = Box::new(move || device.writeback_error.take());
         Rig { channel: losses.guard(Rc::clone(&bench) as _, true, Some(writeback_error)), bench }
     }
 
@@ -176,7 +176,7 @@ fn threads_never_miss_a_loss() {
             assert!(losses.on_flush_completed(begun, Ok(()), || Some(IoErrorKind::Medium.into())).is_err());
         });
         for n in 0..40 {
-            assert!(losses.pending().is_some(), "round {round}: a write is not missed");
+            assert!(losses.pending().is_some(), "round {round}: a lost write was not tracked");
             losses.discarded(1, (round + n) % 40 * 1024, 512);
         }
         assert_eq!(losses.pending(), None);

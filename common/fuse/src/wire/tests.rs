@@ -34,20 +34,23 @@ fn write_payload_follows_header() {
     let range = Range { handle: 0, offset: 8192, len: 512, how: 0, flags: 0 };
     assert_eq!((head.unique, head.operation), (7, Operation::Write(range)));
     assert!(is_write(&bytes) && !is_write(&request(INIT, 7, &[])) && !is_write(&[]));
-    assert!(parse(&bytes[..HEAD_BYTES], bytes.len() - 1).is_err(), "its length is not what came");
+    assert!(
+        parse(&bytes[..HEAD_BYTES], bytes.len() - 1).is_err(),
+        "the header's length must match the bytes received"
+    );
 }
 
 #[test]
 fn names_are_parsed_after_fixed_arguments() {
     let new = request(MKNOD, 1, &[&words(&[0o100_644, 3, 0o22, 0])[..], b"file\0"].concat());
-    let wanted = Operation::Mknod { name: b"file", mode: 0o100_644, rdev: 3, umask: 0o22 };
-    assert_eq!(operation(&new), wanted);
+    let expected = Operation::Mknod { name: b"file", mode: 0o100_644, rdev: 3, umask: 0o22 };
+    assert_eq!(operation(&new), expected);
     let moved = request(RENAME2, 1, &[&words(&[9, 0, 1, 0])[..], b"a\0b\0"].concat());
     assert_eq!(operation(&moved), Operation::Rename { name: b"a", to: 9, new_name: b"b", flags: 1 });
     let endless = request(MKNOD, 1, &[&words(&[0; 4])[..], b"file"].concat());
     assert!(parse(&endless, endless.len()).is_err());
     let forgotten = request(BATCH_FORGET, 1, &words(&[2, 0, 5, 0, 1, 0, 6, 0, 3, 0]));
-    let Operation::ForgetAll(nodes) = operation(&forgotten) else { panic!("many are forgotten") };
+    let Operation::ForgetAll(nodes) = operation(&forgotten) else { panic!("expected a batch forget") };
     assert_eq!(nodes.collect::<Vec<_>>(), [(5, 1), (6, 3)]);
 }
 
@@ -62,18 +65,18 @@ fn init_rejects_old_kernel_and_negotiates_features() {
     let short = offer(&words(&[7, 31, 65536, u32::MAX]));
     assert!(!short.resends() && short.answer(64, 0).is_some());
     let new = offer(&words(&[7, 45, 65536, u32::MAX, u32::MAX, 0]));
-    let answer = new.answer(64, feature::FLOCK_LOCKS).unwrap();
-    assert!(new.resends() && answer.flags2 == 1 << 7 && answer.minor == init::MINOR);
-    assert_eq!(answer.flags & (1 << 10 | 1 << 1), 1 << 10, "what nobody wants stays off");
+    let reply = new.answer(64, feature::FLOCK_LOCKS).unwrap();
+    assert!(new.resends() && reply.flags2 == 1 << 7 && reply.minor == init::MINOR);
+    assert_eq!(reply.flags & (1 << 10 | 1 << 1), 1 << 10, "features that were not requested must stay off");
 }
 
 #[test]
 fn dirent_buffer_accepts_entries_until_full() {
-    let mut folder = DirentBuffer::new(72, false);
+    let mut dirents = DirentBuffer::new(72, false);
     let entry = Entry::default();
-    assert!(folder.push(b"a", 1, &entry) && folder.push(b"12345678", 2, &entry));
-    assert!(!folder.push(b"b", 3, &entry));
-    assert_eq!(folder.bytes().len(), 32 + 32);
+    assert!(dirents.push(b"a", 1, &entry) && dirents.push(b"12345678", 2, &entry));
+    assert!(!dirents.push(b"b", 3, &entry));
+    assert_eq!(dirents.bytes().len(), 32 + 32);
 }
 
 proptest! {

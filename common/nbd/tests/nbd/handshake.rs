@@ -39,21 +39,21 @@ fn sizes(sizes: [u32; 3]) -> Vec<u8> {
     reply(3, &[vec![0, 3], sizes.map(u32::to_be_bytes).concat()].concat())
 }
 
-fn shake(said: &[&[u8]]) -> (Result<Export, String>, Vec<u8>) {
-    let mut server = Script(Cursor::new(said.concat()), Vec::new());
+fn shake(server_output: &[&[u8]]) -> (Result<Export, String>, Vec<u8>) {
+    let mut server = Script(Cursor::new(server_output.concat()), Vec::new());
     (handshake(&mut server, "ab").map_err(|e| e.to_string()), server.1)
 }
 
 #[test]
 fn handshake_reads_export_and_block_size_constraints() {
     let size = reply(3, &[b"\0\0", SIZE].concat());
-    let (export, asked) =
+    let (export, sent) =
         shake(&[GREETING, &sizes([4096, 8192, 70_000]), &reply(3, b"\0\x01name"), &size, &reply(1, b"")]);
     assert_eq!(
         export,
         Ok(Export { bytes: 1 << 20, flags: 5, block: 4096, preferred: 8192, payload: 69_632 })
     );
-    assert_eq!(asked, b"\0\0\0\x03IHAVEOPT\0\0\0\x07\0\0\0\x0a\0\0\0\x02ab\0\x01\0\x03");
+    assert_eq!(sent, b"\0\0\0\x03IHAVEOPT\0\0\0\x07\0\0\0\x0a\0\0\0\x02ab\0\x01\0\x03");
     for wrong in [[0, 512, 512], [3, 512, 512], [65536; 3], [512, 512, 1], [512, 0, 512]] {
         assert!(shake(&[GREETING, &sizes(wrong), &size, &reply(1, b"")]).0.is_err(), "{wrong:?}");
     }
@@ -74,24 +74,24 @@ fn block_size_error_names_the_invalid_size() {
 
 #[test]
 fn handshake_falls_back_if_server_lacks_opt_go() {
-    let (export, asked) = shake(&[b"NBDMAGICIHAVEOPT\0\x01", &reply(1 << 31 | 1, b""), SIZE, &[0; 124]]);
+    let (export, sent) = shake(&[b"NBDMAGICIHAVEOPT\0\x01", &reply(1 << 31 | 1, b""), SIZE, &[0; 124]]);
     assert_eq!(export, Ok(Export::new(1 << 20, 5)));
-    assert!(asked.ends_with(b"IHAVEOPT\0\0\0\x01\0\0\0\x02ab"));
+    assert!(sent.ends_with(b"IHAVEOPT\0\0\0\x01\0\0\0\x02ab"));
 }
 
 #[test]
 fn handshake_errors_state_the_cause() {
     let cases: [(&[&[u8]], &str); 7] = [
-        (&[b"SSH-2.0-OpenSSH"], "no NBD server"),
+        (&[b"SSH-2.0-OpenSSH"], "not an NBD server"),
         (&[b"NBDMAGIC\0\0\x42\x02\x81\x86\x12\x53\0\0"], "fixed newstyle"),
-        (&[GREETING, &reply(1 << 31 | 6, b"not\x1b here")], "no export `ab` (it says: not here)"),
+        (&[GREETING, &reply(1 << 31 | 6, b"not\x1b here")], "no export `ab` (server message: not here)"),
         (&[GREETING, &reply(1 << 31 | 5, b"")], "TLS"),
-        (&[GREETING, &reply(1, b"")], "did not say the export's size"),
-        (&[GREETING, &reply(3, &[0; 9000])], "no reply"),
-        (&[GREETING, &reply(3, b"\0\x02").repeat(100)], "no end"),
+        (&[GREETING, &reply(1, b"")], "did not report the export's size"),
+        (&[GREETING, &reply(3, &[0; 9000])], "invalid reply to NBD_OPT_GO"),
+        (&[GREETING, &reply(3, b"\0\x02").repeat(100)], "too many replies"),
     ];
-    for (said, words) in cases {
-        let why = shake(said).0.unwrap_err();
-        assert!(why.contains(words), "{why}");
+    for (server_output, expected) in cases {
+        let error = shake(server_output).0.unwrap_err();
+        assert!(error.contains(expected), "{error}");
     }
 }

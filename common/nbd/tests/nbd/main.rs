@@ -47,9 +47,9 @@ fn requests_time_out_and_unflushed_writes_are_reported_lost() {
     w.pass(Duration::from_secs(1));
     assert_eq!(w.outcome(flush).unwrap().result.unwrap_err().kind, IoErrorKind::TimedOut);
     assert!(w.client.take_write_loss().is_some());
-    assert_eq!(w.read(0, 1).unwrap_err().kind, IoErrorKind::TimedOut, "at once");
+    assert_eq!(w.read(0, 1).unwrap_err().kind, IoErrorKind::TimedOut, "later requests must fail immediately");
     w.connect();
-    assert_eq!(w.read(0, 1).unwrap(), [0], "nothing so old is written again");
+    assert_eq!(w.read(0, 1).unwrap(), [0], "a write must not be replayed after the timeout");
 }
 
 #[test]
@@ -82,8 +82,8 @@ fn reconnect_to_changed_export_is_refused() {
 fn overtaken() -> World {
     let mut w = World::new(ALL_FLAGS);
     let old = w.submit(simulation::write(2, 2, 1, false));
-    w.hear();
-    let straggler = w.heard.remove(0);
+    w.receive_commands();
+    let straggler = w.received.remove(0);
     w.cut();
     w.connect();
     w.serve();
@@ -101,7 +101,7 @@ fn block_overwritten_by_stale_connection_fails_until_rewritten() {
     assert_eq!(w.read(0, 8).unwrap_err().offset, Some(3 * 512));
     assert!(w.run(Request::flush()).is_err());
     w.write(3, 1, 1, false).unwrap();
-    assert_eq!(w.read(2, 2).unwrap(), [1, 1], "the same bytes are right where somebody writes them");
+    assert_eq!(w.read(2, 2).unwrap(), [1, 1], "the same bytes are valid once a user has written them");
     w.run(Request::flush()).unwrap();
 }
 
@@ -118,11 +118,11 @@ fn stale_overwrite_is_detected_in_background() {
 
 #[test]
 fn invalid_reply_or_timeout_drops_connection() {
-    for lie in [reply(99, 0), reply(0, 108), [0x55; 16]] {
+    for invalid_reply in [reply(99, 0), reply(0, 108), [0x55; 16]] {
         let mut w = World::new(ALL_FLAGS);
         let read = w.submit(simulation::read(0, 1));
-        w.hear();
-        assert!(w.client.received(w.now, &lie).is_err(), "{lie:?}");
+        w.receive_commands();
+        assert!(w.client.received(w.now, &invalid_reply).is_err(), "{invalid_reply:?}");
         w.cut();
         w.connect();
         w.serve();
@@ -132,7 +132,7 @@ fn invalid_reply_or_timeout_drops_connection() {
     let read = w.submit(simulation::read(0, 1));
     for _ in 0..2 {
         assert!(w.outcome(read).is_none());
-        w.hear();
+        w.receive_commands();
         w.now = w.now + TIMEOUT / 2;
         assert!(w.client.tick(w.now).is_err());
         w.cut();
@@ -174,7 +174,7 @@ proptest! {
         steps in prop::collection::vec((0..6u8, 0..SECTORS - 9, 1..10u64, 0..8usize, any::<bool>()), 1..40),
     ) {
         let (mut w, mut disk) = (World::new(flags), vec![0; SECTORS as usize]);
-        for (number, (what, at, len, answers, crashes)) in (1..).zip(steps) {
+        for (number, (what, at, len, reply_count, crashes)) in (1..).zip(steps) {
             let range = at as usize..(at + len) as usize;
             let request = w.submit(match what {
                 0..=2 => simulation::write(at, len, number, what == 2),
@@ -183,7 +183,7 @@ proptest! {
                 _ => simulation::read(at, len),
             });
             for _ in 0..2 {
-                (0..answers).for_each(|_| _ = w.answer_one());
+                (0..reply_count).for_each(|_| _ = w.answer_one());
                 if crashes { w.crash() } else { w.cut() }
                 w.connect();
             }

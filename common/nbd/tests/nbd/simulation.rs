@@ -28,7 +28,7 @@ pub struct World {
     pub export: Export,
     pub now: Mono,
     /// The commands that the server has received, with their data.
-    pub heard: Vec<(RequestHeader, Vec<u8>)>,
+    pub received: Vec<(RequestHeader, Vec<u8>)>,
     pub fails: Option<NbdCommand>,
     cache: Vec<u8>,
     medium: Vec<u8>,
@@ -60,7 +60,7 @@ impl World {
             client: NbdClient::new(export, TIMEOUT, completions.clone()),
             export,
             now: Mono::ZERO,
-            heard: Vec::new(),
+            received: Vec::new(),
             fails: None,
             cache: vec![0; export.bytes as usize],
             medium: vec![0; export.bytes as usize],
@@ -85,7 +85,7 @@ impl World {
     pub fn run(&mut self, request: Request) -> Result<Request, IoError> {
         let token = self.submit(request);
         self.serve();
-        let done = self.outcome(token).expect("it is answered");
+        let done = self.outcome(token).expect("the request must have completed");
         done.result.map(|()| done)
     }
 
@@ -101,39 +101,39 @@ impl World {
         (at..at + len).map(|sector| self.medium[sector as usize * 512]).collect()
     }
 
-    pub fn hear(&mut self) {
+    pub fn receive_commands(&mut self) {
         let mut batch = TxBatch::default();
         self.client.fill(self.now, &mut batch);
         let mut bytes = &batch.headers[..];
         while let Some((head, rest)) = bytes.split_first_chunk::<REQUEST_BYTES>() {
-            let asked = parse(head).expect("a request");
-            let needs = match asked.kind {
+            let header = parse(head).expect("the client must send a valid request");
+            let needs = match header.kind {
                 NbdCommand::Flush => Export::FLUSH,
                 NbdCommand::Write { fua: true } => Export::FUA,
                 NbdCommand::WriteZeroes { .. } => Export::WRITE_ZEROES,
                 _ => 0,
             };
-            assert!(self.export.flags & needs == needs && asked.len <= self.export.payload, "{asked:?}");
+            assert!(self.export.flags & needs == needs && header.len <= self.export.payload, "{header:?}");
             let data;
-            (data, bytes) = rest.split_at(if matches!(asked.kind, NbdCommand::Write { .. }) {
-                asked.len as usize
+            (data, bytes) = rest.split_at(if matches!(header.kind, NbdCommand::Write { .. }) {
+                header.len as usize
             } else {
                 0
             });
-            self.heard.push((asked, data.to_vec()));
+            self.received.push((header, data.to_vec()));
         }
     }
 
     /// Executes a command, and returns the data if it is a read.
-    pub fn make(&mut self, (asked, data): &(RequestHeader, Vec<u8>)) -> Vec<u8> {
-        let range = asked.offset as usize..asked.offset as usize + asked.len as usize;
-        match asked.kind {
+    pub fn make(&mut self, (header, data): &(RequestHeader, Vec<u8>)) -> Vec<u8> {
+        let range = header.offset as usize..header.offset as usize + header.len as usize;
+        match header.kind {
             NbdCommand::Read => return self.cache[range].to_vec(),
             NbdCommand::Flush => self.medium.clone_from(&self.cache),
             NbdCommand::Write { .. } => self.cache[range.clone()].copy_from_slice(data),
             _ => self.cache[range.clone()].fill(0),
         }
-        if asked.kind == (NbdCommand::Write { fua: true })
+        if header.kind == (NbdCommand::Write { fua: true })
             || self.export.flags & (Export::FLUSH | Export::FUA) == 0
         {
             self.medium[range.clone()].copy_from_slice(&self.cache[range]);
@@ -143,8 +143,8 @@ impl World {
 
     /// Executes the newest command, and delivers its reply in odd-sized pieces.
     pub fn answer_one(&mut self) -> bool {
-        self.hear();
-        let Some(command) = self.heard.pop() else { return false };
+        self.receive_commands();
+        let Some(command) = self.received.pop() else { return false };
         let bytes = match self.fails == Some(command.0.kind) {
             true => reply(command.0.cookie, 5).to_vec(),
             false => [&reply(command.0.cookie, 0)[..], &self.make(&command)].concat(),
@@ -166,7 +166,7 @@ impl World {
     }
 
     pub fn cut(&mut self) {
-        self.heard.clear();
+        self.received.clear();
         self.client.on_connection_lost(self.now);
     }
 

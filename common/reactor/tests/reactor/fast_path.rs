@@ -16,8 +16,8 @@ fn pattern() -> Vec<u8> {
     (0..4u32 << 20).map(|i| (i.wrapping_mul(0x9e37_79b9) >> 23) as u8).collect()
 }
 
-fn file_in(folder: &str) -> NamedTempFile {
-    let mut file = NamedTempFile::new_in(folder).unwrap();
+fn file_in(dir: &str) -> NamedTempFile {
+    let mut file = NamedTempFile::new_in(dir).unwrap();
     file.write_all(&pattern()).unwrap();
     file
 }
@@ -119,12 +119,13 @@ fn small_reads_are_copied_and_large_reads_lent_up_to_limit() {
         let found = channel.read_now(512, len as u32, true);
         assert!(matches!(found, Some(FastRead::Bytes(buf)) if *buf == pattern()[512..512 + len]));
     }
-    let is_left = |channel: &dyn Channel, len: usize, lend| channel.read_now(512, len as u32, lend).is_none();
-    assert!(is_left(&*channel, LEN, false));
-    assert!(is_left(&*channel, 1 << 20, true), "more pages than a pipe has");
-    assert!(is_left(&*open(&ring, &file, false), LEN, true));
+    let is_declined =
+        |channel: &dyn Channel, len: usize, lend| channel.read_now(512, len as u32, lend).is_none();
+    assert!(is_declined(&*channel, LEN, false));
+    assert!(is_declined(&*channel, 1 << 20, true), "the read exceeds the capacity of a pipe");
+    assert!(is_declined(&*open(&ring, &file, false), LEN, true));
     let loans: Vec<PageLoan> = (0..32).map(|_| loan(&*channel, 0)).collect();
-    assert!(is_left(&*channel, LEN, true));
+    assert!(is_declined(&*channel, LEN, true));
     drop(loans);
     loan(&*channel, 0);
     assert!(channel.read_now(100, 512, false).is_none() && channel.read_now(4 << 20, 512, false).is_none());

@@ -14,7 +14,7 @@ use testkit::wait::wait_for;
 
 #[derive(Debug)]
 struct ReactorBoundDevice {
-    home: ReactorThread,
+    reactor: ReactorThread,
     memory: MemoryDevice,
 }
 
@@ -26,11 +26,11 @@ impl BlockDevice for ReactorBoundDevice {
         self.memory.features()
     }
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        if self.home.is_here() {
+        if self.reactor.is_here() {
             return self.memory.open(context);
         }
-        let there = ReactorBoundDevice { home: self.home.clone(), memory: self.memory.clone() };
-        relay(Arc::new(there), &self.home, context)
+        let bound = ReactorBoundDevice { reactor: self.reactor.clone(), memory: self.memory.clone() };
+        relay(Arc::new(bound), &self.reactor, context)
     }
     fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
         self.memory.watch(watcher);
@@ -39,9 +39,9 @@ impl BlockDevice for ReactorBoundDevice {
 
 #[test]
 fn requests_from_other_threads_complete_on_reactor() {
-    let home = ReactorThread::start("home").unwrap();
+    let reactor = ReactorThread::start("reactor").unwrap();
     let device: Arc<dyn BlockDevice> =
-        Arc::new(ReactorBoundDevice { home: home.clone(), memory: MemoryDevice::new(1 << 20, 512) });
+        Arc::new(ReactorBoundDevice { reactor: reactor.clone(), memory: MemoryDevice::new(1 << 20, 512) });
     std::thread::scope(|scope| {
         for n in 0..3u8 {
             let device = Arc::clone(&device);
@@ -58,21 +58,21 @@ fn requests_from_other_threads_complete_on_reactor() {
         }
     });
     let blocking = BlockingDevice::open(device).unwrap();
-    home.stop();
-    home.join();
-    assert!(!home.run(|_| ()));
+    reactor.stop();
+    reactor.join();
+    assert!(!reactor.run(|_| ()));
     assert_eq!(blocking.apply(Op::Flush, 0, 0).unwrap_err().kind, IoErrorKind::Gone);
 }
 
 struct Counter {
-    heard: Mono,
+    last_event: Mono,
     woken: u32,
     due: Mono,
 }
 
 impl Handler for Counter {
     fn event(&mut self, now: Mono, _: Event) {
-        self.heard = now;
+        self.last_event = now;
     }
     fn turn(&mut self, now: Mono) -> bool {
         if now < self.due {
@@ -90,9 +90,9 @@ impl Handler for Counter {
 #[test]
 fn handlers_receive_calls_messages_and_timer_wakeups() {
     let limit = Duration::from_secs(10);
-    let home = ReactorThread::start("home").unwrap();
-    let make = |_: &Rc<_>, _| Ok(Counter { heard: Mono::ZERO, woken: 0, due: Mono::NEVER });
-    let counter = home.install(limit, make).unwrap();
+    let reactor = ReactorThread::start("reactor").unwrap();
+    let make = |_: &Rc<_>, _| Ok(Counter { last_event: Mono::ZERO, woken: 0, due: Mono::NEVER });
+    let counter = reactor.install(limit, make).unwrap();
     assert!(counter.tell(|c| c.due = plinth_reactor::clock::now() + Duration::from_millis(20)));
     let woken = || counter.ask(limit, |c| c.woken);
     wait_for("the wakeup", || woken() != Ok(0));
@@ -100,10 +100,10 @@ fn handlers_receive_calls_messages_and_timer_wakeups() {
     // An event after a sleep must not get a timestamp from before the sleep.
     std::thread::sleep(Duration::from_millis(50));
     let now = plinth_reactor::clock::now();
-    assert!(counter.ask(limit, |c| c.heard).unwrap() >= now);
+    assert!(counter.ask(limit, |c| c.last_event).unwrap() >= now);
     counter.remove(limit).unwrap();
     assert_eq!(woken(), Err(ReactorCallError::Gone));
-    home.stop();
+    reactor.stop();
 }
 
 #[test]

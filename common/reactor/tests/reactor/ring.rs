@@ -20,7 +20,7 @@ fn next(ring: &Ring) -> Event {
         if let Some(e) = ring.next_event() {
             return e;
         }
-        assert!(clock::now() < deadline, "nothing happened in 10 s");
+        assert!(clock::now() < deadline, "no event within 10 s");
         ring.turn(deadline).unwrap();
     }
 }
@@ -66,7 +66,9 @@ fn ring_accepts_and_does_scatter_gather_io() {
 
     ring.receive(&socket, 4, RxBatch { direct: None, staging: ring.pool().get(10) });
     drop(client);
-    let Event::Received { token: 4, result, .. } = next(&ring) else { panic!("no end") };
+    let Event::Received { token: 4, result, .. } = next(&ring) else {
+        panic!("expected the end of the stream")
+    };
     assert_eq!(result.unwrap(), 0);
 }
 
@@ -118,8 +120,8 @@ fn idle_ring_uses_no_cpu() {
     }
     let after = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     let used = (after.tv_sec - before.tv_sec) * 1_000_000_000 + (after.tv_nsec - before.tv_nsec);
-    assert!(turns < 10, "{turns} turns while there was nothing to do");
-    assert!(used < 20_000_000, "{used} ns of CPU while there was nothing to do");
+    assert!(turns < 10, "{turns} loop iterations while idle");
+    assert!(used < 20_000_000, "{used} ns of CPU time while idle");
 }
 
 /// The same random operations on a file and on memory give the same bytes.
@@ -315,11 +317,11 @@ fn pending_connect_can_be_cancelled() {
             connected += 1;
         }
     }
-    assert!(connected < callers.len(), "the listener takes everybody");
+    assert!(connected < callers.len(), "the listener accepted every connection");
     callers.iter().for_each(|handle| ring.cancel(handle));
     until = clock::now() + Duration::from_secs(30);
     while connected < callers.len() {
-        assert!(clock::now() < until, "attempts go on after their cancellation");
+        assert!(clock::now() < until, "canceled connection attempts did not complete");
         ring.turn(until).unwrap();
         while let Some(event) = ring.next_event() {
             assert!(matches!(event, Event::Connected { result: Err(_), .. }), "{event:?}");
@@ -355,7 +357,7 @@ fn aborted_connection_discards_unsent_data() {
     net::cut(&caller);
     let mut got = Vec::new();
     assert_eq!(peer.read_to_end(&mut got).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
-    assert!(got.len() < sent, "all of {sent} bytes arrived");
+    assert!(got.len() < sent, "all {sent} bytes arrived");
 }
 
 /// If a connection is cut while its peer is not reading, its pending operations complete.

@@ -23,14 +23,14 @@ struct ServerState {
     /// If set, the server crashes at the next flush. The value says whether it stays down afterwards.
     dies_at_flush: Option<bool>,
     connections: u32,
-    goodbyes: u32,
+    disconnects: u32,
 }
 
 /// An NBD server that serves one client at a time.
 struct Server {
     state: Arc<Mutex<ServerState>>,
     name: String,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 fn serve(mut client: UnixStream, state: &Mutex<ServerState>) -> io::Result<()> {
@@ -48,9 +48,9 @@ fn serve(mut client: UnixStream, state: &Mutex<ServerState>) -> io::Result<()> {
     loop {
         let mut head = [0; wire::REQUEST_BYTES];
         client.read_exact(&mut head)?;
-        let (asked, mut state) = (wire::parse(&head).unwrap(), state.lock().unwrap());
-        let range = asked.offset as usize..asked.offset as usize + asked.len as usize;
-        match (asked.kind, state.dies_at_flush) {
+        let (request, mut state) = (wire::parse(&head).unwrap(), state.lock().unwrap());
+        let range = request.offset as usize..request.offset as usize + request.len as usize;
+        match (request.kind, state.dies_at_flush) {
             (NbdCommand::Flush, Some(stays_down)) => {
                 (state.cache, state.is_down, state.dies_at_flush) = (state.medium.clone(), stays_down, None);
                 return Ok(());
@@ -58,20 +58,20 @@ fn serve(mut client: UnixStream, state: &Mutex<ServerState>) -> io::Result<()> {
             (NbdCommand::Flush, None) => state.medium = state.cache.clone(),
             (NbdCommand::Write { .. }, _) => client.read_exact(&mut state.cache[range.clone()])?,
             (NbdCommand::Disconnect, _) => {
-                state.goodbyes += 1;
+                state.disconnects += 1;
                 return Ok(());
             }
             _ => {}
         }
-        client.write_all(&wire::reply(asked.cookie, 0))?;
-        client.write_all(if asked.kind == NbdCommand::Read { &state.cache[range] } else { &[] })?;
+        client.write_all(&wire::reply(request.cookie, 0))?;
+        client.write_all(if request.kind == NbdCommand::Read { &state.cache[range] } else { &[] })?;
     }
 }
 
 impl Server {
     fn start(dies_at_flush: Option<bool>) -> Server {
-        let folder = tempfile::tempdir().unwrap();
-        let socket = folder.path().join("socket");
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("socket");
         let listener = UnixListener::bind(&socket).unwrap();
         let state = ServerState {
             cache: vec![0; BYTES],
@@ -80,9 +80,11 @@ impl Server {
             ..ServerState::default()
         };
         let state = Arc::new(Mutex::new(state));
-        let its = Arc::clone(&state);
-        std::thread::spawn(move || listener.incoming().for_each(|client| drop(serve(client.unwrap(), &its))));
-        Server { state, name: format!("nbd+unix:///?socket={}", socket.display()), _folder: folder }
+        let server_state = Arc::clone(&state);
+        std::thread::spawn(move || {
+            listener.incoming().for_each(|client| drop(serve(client.unwrap(), &server_state)))
+        });
+        Server { state, name: format!("nbd+unix:///?socket={}", socket.display()), _dir: dir }
     }
 }
 
@@ -99,7 +101,11 @@ fn disk_is_opened_once_and_closed_with_last_channel() {
     let again = BlockingDevice::open(remote::open(&server.name).unwrap()).unwrap();
     assert_eq!(again.read(512, 512).unwrap()[..], [7; 512]);
     let state = server.state.lock().unwrap();
-    assert_eq!((state.connections, state.goodbyes, state.medium[512]), (2, 1, 7), "closing flushes");
+    assert_eq!(
+        (state.connections, state.disconnects, state.medium[512]),
+        (2, 1, 7),
+        "closing the disk must flush it"
+    );
 }
 
 #[test]
@@ -147,8 +153,11 @@ fn remote_names_are_normalized_and_validated() {
     for wrong in
         ["rbd:", "rbd:a/", "rbd:a@", "rbd:a/b/c/d", "rbd:a:conf=here", "rbd:a:id=", "rbd:a:timeout=0"]
     {
-        assert!(remote::check(wrong).unwrap_err().to_string().ends_with(" right"), "{wrong}");
+        assert!(remote::check(wrong).unwrap_err().to_string().contains("expected "), "{wrong}");
     }
-    let why = remote::open("rbd:pool/a:cephx_key=secret").unwrap_err().to_string();
-    assert!(why.starts_with("rbd:pool/a: `cephx_key` is no option") && !why.contains("secret"), "{why}");
+    let error = remote::open("rbd:pool/a:cephx_key=secret").unwrap_err().to_string();
+    assert!(
+        error.starts_with("rbd:pool/a: unknown option `cephx_key`") && !error.contains("secret"),
+        "{error}"
+    );
 }

@@ -20,22 +20,22 @@ fn without_hosts(text: &str) -> String {
 
 #[test]
 fn output_matches_stock_iscsiadm() {
-    let stage = Fixture::new();
-    stage.finds(&[("iqn.2020-01.com.example:a", "127.0.0.1"), ("iqn.2020-01.com.example:b", "127.0.0.1")]);
+    let fixture = Fixture::new();
+    fixture.finds(&[("iqn.2020-01.com.example:a", "127.0.0.1"), ("iqn.2020-01.com.example:b", "127.0.0.1")]);
     let mut calls = 0;
     for call in GOLDENS.split("\n$ ").skip(1) {
         let (line, rest) = call.split_once('\n').unwrap();
         let part = |mark: &str| -> String {
-            let said = rest.lines().filter_map(|l| l.strip_prefix(mark));
-            said.map(|l| format!("{}\n", l.strip_prefix(' ').unwrap_or(l))).collect()
+            let lines = rest.lines().filter_map(|l| l.strip_prefix(mark));
+            lines.map(|l| format!("{}\n", l.strip_prefix(' ').unwrap_or(l))).collect()
         };
-        let (own, out, err) = stage.run(line);
+        let (actual_code, out, err) = fixture.run(line);
         if rest.starts_with('?') {
             continue;
         }
         let code: i32 = part("=").trim().parse().unwrap();
         assert_eq!(without_hosts(&out), without_hosts(&part("|")), "{line}\n{err}");
-        assert_eq!((own, err), (code, part("!")), "{line}");
+        assert_eq!((actual_code, err), (code, part("!")), "{line}");
         calls += 1;
     }
     assert!(calls > 60, "{calls}");
@@ -43,9 +43,9 @@ fn output_matches_stock_iscsiadm() {
 
 #[test]
 fn hostile_target_names_cannot_escape_the_database_directory() {
-    let stage = Fixture::new();
+    let fixture = Fixture::new();
     let long = format!("iqn.2020-01.com.example:{}", "x".repeat(300));
-    stage.finds(&[
+    fixture.finds(&[
         ("iqn.2020-01.com.example:../../../../up", "10.0.0.1"),
         ("iqn.2020-01.com.example:good", "../../up"),
         ("..", "10.0.0.1"),
@@ -53,35 +53,38 @@ fn hostile_target_names_cannot_escape_the_database_directory() {
         ("iqn.2020-01.com.example:a\nnode.startup = automatic", "10.0.0.1"),
         ("iqn.2020-01.com.example:good", "10.0.0.1"),
     ]);
-    let (code, out, err) = stage.run("-m discovery -t st -p 10.0.0.1");
+    let (code, out, err) = fixture.run("-m discovery -t st -p 10.0.0.1");
     assert_eq!((code, out.as_str()), (0, "10.0.0.1:3260,1 iqn.2020-01.com.example:good\n"), "{err}");
-    assert_eq!(err.matches("is left out").count(), 5, "{err}");
-    let nodes = std::fs::read_dir(stage.dir.path().join("etc/iscsi/nodes")).unwrap();
+    assert_eq!(err.matches("skipping target").count(), 5, "{err}");
+    let nodes = std::fs::read_dir(fixture.dir.path().join("etc/iscsi/nodes")).unwrap();
     assert_eq!(nodes.count(), 1);
-    assert_eq!(std::fs::read_dir(stage.dir.path()).unwrap().count(), 2, "etc and run");
+    assert_eq!(std::fs::read_dir(fixture.dir.path()).unwrap().count(), 2, "only etc and run may exist");
 }
 
 #[test]
 fn corrupt_record_does_not_affect_other_records() {
-    let stage = Fixture::new();
+    let fixture = Fixture::new();
     for target in ["a", "b"] {
         let line = format!("-m node -T iqn.2020-01.com.example:{target} -p 10.0.2.2,1 -o new");
-        assert_eq!(stage.run(&line).0, 0);
+        assert_eq!(fixture.run(&line).0, 0);
     }
-    let path = stage.dir.path().join("etc/iscsi/nodes/iqn.2020-01.com.example:a/10.0.2.2,3260,1/default");
+    let path = fixture.dir.path().join("etc/iscsi/nodes/iqn.2020-01.com.example:a/10.0.2.2,3260,1/default");
     let text = std::fs::read_to_string(&path).unwrap().replace("startup = manual", "startup = sometimes");
     std::fs::write(&path, &text).unwrap();
-    let (code, out, err) = stage.run("-m node");
+    let (code, out, err) = fixture.run("-m node");
     assert_eq!((code, out.as_str()), (6, "10.0.2.2:3260,1 iqn.2020-01.com.example:b\n"));
-    assert!(err.contains("10.0.2.2,3260,1/default: line 4: node.startup cannot be \"sometimes\""), "{err}");
+    assert!(
+        err.contains("10.0.2.2,3260,1/default: line 4: invalid value \"sometimes\" for node.startup"),
+        "{err}"
+    );
     // A failed update leaves the record unchanged, and a broken record can be deleted.
-    assert_eq!(stage.run("-m node -T iqn.2020-01.com.example:a -o update -n node.startup -v manual").0, 6);
+    assert_eq!(fixture.run("-m node -T iqn.2020-01.com.example:a -o update -n node.startup -v manual").0, 6);
     assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
-    assert_eq!(stage.run("-m node -T iqn.2020-01.com.example:a -o delete").0, 0);
-    assert_eq!(stage.run("-m node").0, 0);
+    assert_eq!(fixture.run("-m node -T iqn.2020-01.com.example:a -o delete").0, 0);
+    assert_eq!(fixture.run("-m node").0, 0);
     assert!(
         !path.exists()
-            && !stage
+            && !fixture
                 .dir
                 .path()
                 .join("etc/iscsi/static/iqn.2020-01.com.example:a,10.0.2.2,3260,1,default")
@@ -91,25 +94,25 @@ fn corrupt_record_does_not_affect_other_records() {
 
 #[test]
 fn without_a_daemon_there_are_no_sessions_and_no_logins() {
-    let mut stage = Fixture::new();
-    stage.server = None;
-    assert_eq!(stage.run("-m session"), (21, String::new(), "iscsiadm: No active sessions.\n".into()));
-    assert_eq!(stage.run("-m node -T iqn.2020-01.com.example:a -p 10.0.2.2,1 -o new").0, 0);
-    let (code, out, err) = stage.run("-m node -l");
+    let mut fixture = Fixture::new();
+    fixture.server = None;
+    assert_eq!(fixture.run("-m session"), (21, String::new(), "iscsiadm: No active sessions.\n".into()));
+    assert_eq!(fixture.run("-m node -T iqn.2020-01.com.example:a -p 10.0.2.2,1 -o new").0, 0);
+    let (code, out, err) = fixture.run("-m node -l");
     assert_eq!(code, 20);
     assert!(out.starts_with("Logging in to [iface: default, target: iqn.2020-01.com.example:a,"), "{out}");
     assert!(
-        err.contains("(20 - could not connect to iscsid)") && err.contains("`plinthd` starts one"),
+        err.contains("(20 - could not connect to iscsid)") && err.contains("start it with `plinthd`"),
         "{err}"
     );
-    let (code, _, err) = stage.run("-m discovery -t st -p 10.0.2.2");
-    assert!(code == 20 && err.contains("`plinthd` starts one"), "{err}");
+    let (code, _, err) = fixture.run("-m discovery -t st -p 10.0.2.2");
+    assert!(code == 20 && err.contains("start it with `plinthd`"), "{err}");
 }
 
 #[test]
 fn automatic_startup_sessions_are_listed_for_the_daemon() {
-    let stage = Fixture::new();
-    let root = Root::new(stage.dir.path());
+    let fixture = Fixture::new();
+    let root = Root::new(fixture.dir.path());
     assert!(wanted(&root, &[]).unwrap().is_empty());
     for (target, set) in [
         ("auto", "node.startup -v automatic -n node.session.nr_sessions -v 2"),
@@ -118,8 +121,8 @@ fn automatic_startup_sessions_are_listed_for_the_daemon() {
         ("wrong", "node.startup -v automatic -n node.session.auth.authmethod -v CHAP"),
     ] {
         let node = format!("-m node -T iqn.2020-01.com.example:{target}");
-        assert_eq!(stage.run(&format!("{node} -p 10.0.2.2,1 -o new")).0, 0);
-        assert_eq!(stage.run(&format!("{node} -o update -n {set}")).0, 0);
+        assert_eq!(fixture.run(&format!("{node} -p 10.0.2.2,1 -o new")).0, 0);
+        assert_eq!(fixture.run(&format!("{node} -o update -n {set}")).0, 0);
     }
     let all = wanted(&root, &[]).unwrap();
     let [auto, boot, wrong] = all.as_slice() else { panic!("{all:?}") };
@@ -129,7 +132,7 @@ fn automatic_startup_sessions_are_listed_for_the_daemon() {
     assert_eq!(qualifiers(auto), [(0, true), (1, true)]);
     assert_eq!(qualifiers(boot), [(0, false)]);
     assert!(wrong.logins.as_ref().unwrap_err().message.contains("node.session.auth.username"));
-    assert_eq!(wrong.record, "iqn.2020-01.com.example:wrong at 10.0.2.2:3260 by default");
+    assert_eq!(wrong.record, "iqn.2020-01.com.example:wrong at 10.0.2.2:3260 via iface default");
 
     // Sessions that existed when the daemon exited are restored, unless their record was deleted.
     let left = ["manual", "deleted"].map(|target| RecordSessionKey {
@@ -142,50 +145,53 @@ fn automatic_startup_sessions_are_listed_for_the_daemon() {
     let with = wanted(&root, &left).unwrap();
     let added: Vec<&str> =
         with.iter().map(|w| &*w.record).filter(|r| all.iter().all(|w| w.record != *r)).collect();
-    assert_eq!(added, ["iqn.2020-01.com.example:manual at 10.0.2.2:3260 by default"]);
+    assert_eq!(added, ["iqn.2020-01.com.example:manual at 10.0.2.2:3260 via iface default"]);
 }
 
 #[test]
 fn empty_record_is_reported_and_does_not_block_commands() {
-    let stage = Fixture::new();
+    let fixture = Fixture::new();
     for target in ["a", "b"] {
         let line = format!("-m node -T iqn.2020-01.com.example:{target} -p 10.0.2.2,1 -o new");
-        assert_eq!(stage.run(&line).0, 0);
+        assert_eq!(fixture.run(&line).0, 0);
     }
-    let path = stage.dir.path().join("etc/iscsi/nodes/iqn.2020-01.com.example:a/10.0.2.2,3260,1/default");
+    let path = fixture.dir.path().join("etc/iscsi/nodes/iqn.2020-01.com.example:a/10.0.2.2,3260,1/default");
     // Depending on the file system, a power loss leaves the file empty or filled with zeroes.
     for left in [&b""[..], &[0; 4096]] {
         std::fs::write(&path, left).unwrap();
         let both = "10.0.2.2:3260,1 iqn.2020-01.com.example:a\n10.0.2.2:3260,1 iqn.2020-01.com.example:b\n";
-        assert_eq!(stage.run("-m node"), (0, both.into(), String::new()));
+        assert_eq!(fixture.run("-m node"), (0, both.into(), String::new()));
     }
-    let (code, _, err) = stage.run("-m node -T iqn.2020-01.com.example:a -l");
+    let (code, _, err) = fixture.run("-m node -T iqn.2020-01.com.example:a -l");
     assert!(code == 0 && err.contains("1/default: the record is empty"), "{err}");
-    assert_eq!(stage.run("-m node -T iqn.2020-01.com.example:a -u").0, 0);
-    assert_eq!(stage.run("-m node -T iqn.2020-01.com.example:a -o delete").0, 0);
+    assert_eq!(fixture.run("-m node -T iqn.2020-01.com.example:a -u").0, 0);
+    assert_eq!(fixture.run("-m node -T iqn.2020-01.com.example:a -o delete").0, 0);
     assert!(!path.exists());
 }
 
 #[test]
 fn hand_edited_config_files_are_accepted() {
-    let stage = Fixture::new();
-    let file = |name: &str| stage.dir.path().join("etc/iscsi").join(name);
-    let discover = || stage.run("-m discovery -t st -p 10.0.2.2");
-    stage.finds(&[("iqn.2020-01.com.example:a", "10.0.2.2")]);
+    let fixture = Fixture::new();
+    let file = |name: &str| fixture.dir.path().join("etc/iscsi").join(name);
+    let discover = || fixture.run("-m discovery -t st -p 10.0.2.2");
+    fixture.finds(&[("iqn.2020-01.com.example:a", "10.0.2.2")]);
     let text = "\u{feff}node.startup = Automatic\r\nnode.session.auth.username =\r\nnode.starup = manual\r\n";
     std::fs::write(file("iscsid.conf"), text).unwrap();
     let (code, _, err) = discover();
-    assert!(code == 0 && err.contains("iscsid.conf: line 3: there is no setting node.starup;"), "{err}");
-    assert!(stage.run("-m node -T iqn.2020-01.com.example:a").1.contains("\nnode.startup = automatic\n"));
+    assert!(code == 0 && err.contains("iscsid.conf: line 3: unknown setting node.starup;"), "{err}");
+    assert!(fixture.run("-m node -T iqn.2020-01.com.example:a").1.contains("\nnode.startup = automatic\n"));
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     std::fs::write(file("iscsid.conf"), wide).unwrap();
     let (code, _, err) = discover();
-    assert!(code == 6 && err.contains("iscsid.conf: it is UTF-16; save it as UTF-8"), "{err}");
+    assert!(
+        code == 6 && err.contains("iscsid.conf: the file is encoded as UTF-16; save it as UTF-8"),
+        "{err}"
+    );
     std::fs::write(file("iscsid.conf"), "").unwrap();
-    std::fs::write(file("initiatorname.iscsi"), "# of this machine\nGenerateName=yes\n").unwrap();
+    std::fs::write(file("initiatorname.iscsi"), "# this host\nGenerateName=yes\n").unwrap();
     assert_eq!(discover().0, 0);
-    let made = std::fs::read_to_string(file("initiatorname.iscsi")).unwrap();
-    assert!(made.starts_with("# of this machine\nInitiatorName=iqn.2016-04.com.open-iscsi:"), "{made}");
+    let generated = std::fs::read_to_string(file("initiatorname.iscsi")).unwrap();
+    assert!(generated.starts_with("# this host\nInitiatorName=iqn.2016-04.com.open-iscsi:"), "{generated}");
     assert_eq!(discover().0, 0);
-    assert_eq!(std::fs::read_to_string(file("initiatorname.iscsi")).unwrap(), made);
+    assert_eq!(std::fs::read_to_string(file("initiatorname.iscsi")).unwrap(), generated);
 }

@@ -144,7 +144,7 @@ impl ControlHandler for MockDaemon {
             "iscsi.sessions" => Ok(serde_json::to_value(&state.sessions).unwrap()),
             "iscsi.discover" => Ok(Value::Array(state.found.clone())),
             "attachments" => Ok(Value::Array(state.attachments.clone())),
-            other => panic!("{other} is no operation that iscsiadm asks for"),
+            other => panic!("unexpected operation from iscsiadm: {other}"),
         }
     }
 }
@@ -152,7 +152,7 @@ impl ControlHandler for MockDaemon {
 /// A root directory with a node database and a mock daemon.
 pub struct Fixture {
     pub dir: tempfile::TempDir,
-    pub played: Arc<MockDaemon>,
+    pub daemon: Arc<MockDaemon>,
     pub server: Option<ControlServer>,
 }
 
@@ -160,9 +160,9 @@ impl Fixture {
     pub fn new() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let root = Root::new(dir.path());
-        let played = Arc::new(MockDaemon::default());
+        let daemon = Arc::new(MockDaemon::default());
         let server =
-            ControlServer::bind(&root.join(SOCKET), Arc::clone(&played) as Arc<dyn ControlHandler>).unwrap();
+            ControlServer::bind(&root.join(SOCKET), Arc::clone(&daemon) as Arc<dyn ControlHandler>).unwrap();
         std::fs::create_dir_all(root.join("/etc/iscsi")).unwrap();
         let write =
             |name: &str, text: &str| std::fs::write(root.join("/etc/iscsi").join(name), text).unwrap();
@@ -171,14 +171,14 @@ impl Fixture {
             "iscsid.conf",
             "node.session.initial_login_retry_max = 8\nnode.conn[0].timeo.login_timeout = 15\n",
         );
-        Fixture { dir, played, server: Some(server) }
+        Fixture { dir, daemon, server: Some(server) }
     }
 
     pub fn finds(&self, found: &[(&str, &str)]) {
         let found = found
             .iter()
             .map(|(target, host)| json!({ "target": target, "host": host, "port": PORT, "group": 1 }));
-        self.played.state.lock().unwrap().found = found.collect();
+        self.daemon.state.lock().unwrap().found = found.collect();
     }
 
     pub fn run(&self, line: &str) -> (i32, String, String) {

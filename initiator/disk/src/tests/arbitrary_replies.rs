@@ -19,7 +19,7 @@ struct PendingRequests(RefCell<BTreeSet<u64>>);
 
 impl CompletionHandler for PendingRequests {
     fn complete(&self, token: u64, request: Request) {
-        assert!(self.0.borrow_mut().remove(&token), "{request:?} ended twice");
+        assert!(self.0.borrow_mut().remove(&token), "{request:?} completed twice");
         assert!(request.bufs.iter().all(|b| b.len() == 4096), "buffers changed");
     }
 }
@@ -147,7 +147,7 @@ fn world(seed: u64) {
             _ => {}
         }
     }
-    assert!(users.0.borrow().is_empty(), "seed {seed}: {:?} did not end: {disk:#?}", users.0.borrow());
+    assert!(users.0.borrow().is_empty(), "seed {seed}: {:?} did not complete: {disk:#?}", users.0.borrow());
 }
 
 #[test]

@@ -41,7 +41,7 @@ pub(crate) fn check(key: u8, asc: u16) -> Option<CommandOutcome> {
 }
 
 /// A status without sense data.
-pub(crate) fn says(status: Status) -> Option<CommandOutcome> {
+pub(crate) fn with_status(status: Status) -> Option<CommandOutcome> {
     Some(CommandOutcome::Answered { status, sense: Default::default(), received: 0 })
 }
 
@@ -72,12 +72,12 @@ pub(crate) fn scan(target: &mut MockTarget, session: u64) -> Result<ScanResult, 
             now = now.max(target.device.next_due().unwrap_or(now));
             target.advance(now);
         }
-        let answer = target.answers.pop().expect("an answer at once");
+        let reply = target.answers.pop().expect("the target must reply immediately");
         let mut bufs = command.data.into_bufs();
-        fill(&mut bufs, &answer.data);
-        scan.completed(&mut cx, CompletedCommand { outcome: answer.outcome, bufs });
+        fill(&mut bufs, &reply.data);
+        scan.completed(&mut cx, CompletedCommand { outcome: reply.outcome, bufs });
     }
-    panic!("the scan does not end: {scan:?}");
+    panic!("the scan did not finish: {scan:?}");
 }
 
 impl Rig {
@@ -127,7 +127,7 @@ impl Rig {
                             self.script.pop_front();
                             self.target.command(session, token, &command);
                             self.target.advance(self.now);
-                            let a = self.target.answers.pop().expect("an answer at once");
+                            let a = self.target.answers.pop().expect("the target must reply immediately");
                             (a.outcome, a.data)
                         }
                     };
@@ -159,7 +159,7 @@ impl Rig {
 
     pub(crate) fn one(&mut self, request: Request) -> (Request, Result<(), IoError>) {
         self.submit(request);
-        assert_eq!(self.finished.len(), 1, "not finished, or more than once");
+        assert_eq!(self.finished.len(), 1, "the request must finish exactly once");
         self.finished.pop().unwrap()
     }
 
@@ -205,15 +205,15 @@ impl Rig {
     }
 
     /// Delivers the replies that were held back.
-    pub(crate) fn let_go(&mut self) {
+    pub(crate) fn release_replies(&mut self) {
         for (token, completed) in std::mem::take(&mut self.held) {
             self.disk.completed(cx!(self), token, completed);
         }
     }
 
     /// Delivers the reply that was held back last.
-    pub(crate) fn let_go_last(&mut self) {
-        let (token, completed) = self.held.pop().expect("an answer that is held back");
+    pub(crate) fn release_last_reply(&mut self) {
+        let (token, completed) = self.held.pop().expect("a reply must be held back");
         self.disk.completed(cx!(self), token, completed);
         self.run();
     }

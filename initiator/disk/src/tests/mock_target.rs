@@ -220,7 +220,7 @@ impl MockTarget {
                 TaskStep::Wait => return,
                 TaskStep::Pause(_) | TaskStep::Confirm => TaskInput::Woken,
                 TaskStep::Reply(_) | TaskStep::Finished => {
-                    unreachable!("no command of a disk goes on in the background")
+                    unreachable!("a disk sends no commands that continue in the background")
                 }
                 TaskStep::Done(reply) => {
                     let session = running.session;

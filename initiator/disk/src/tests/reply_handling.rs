@@ -7,7 +7,7 @@ use initiator_scsi::{CommandOutcome, Status};
 use scsi::alua::AccessState;
 use scsi::{LuChange, LuConfig};
 
-use super::basics::{Rig, check, config, says};
+use super::basics::{Rig, check, config, with_status};
 use crate::*;
 
 fn rig(paths: u32) -> Rig {
@@ -36,32 +36,32 @@ fn sense_data_and_status_map_to_io_errors() {
         (check(0x7, 0x2707), Err(IoErrorKind::NoSpace)),
         (check(0x7, 0x2700), Err(IoErrorKind::ReadOnly)),
         (check(0x5, 0x2100), Err(IoErrorKind::OutOfRange)),
-        (says(Status::ReservationConflict), Err(IoErrorKind::ReservationConflict)),
+        (with_status(Status::ReservationConflict), Err(IoErrorKind::ReservationConflict)),
         (check(0x1, 0x1700), Ok(())),
     ];
-    for (answer, want) in cases {
+    for (reply, want) in cases {
         let mut rig = rig(1);
-        rig.script.push_back(answer.clone());
+        rig.script.push_back(reply.clone());
         rig.submit(write(0, 1));
-        assert_eq!(end(&mut rig), want, "{answer:?}");
+        assert_eq!(end(&mut rig), want, "{reply:?}");
     }
 }
 
 #[test]
 fn not_ready_or_write_protected_path_is_retried_on_another() {
     let other = IoErrorKind::Other;
-    let answers = [
+    let replies = [
         (0x2, 0x3a00, other),
         (0x2, 0x0412, other),
         (0x2, 0x0403, other),
         (0x7, 0x2700, IoErrorKind::ReadOnly),
     ];
-    for (key, asc, kind) in answers {
-        for (paths, says, want) in [(1, 1, Err(kind)), (2, 1, Ok(())), (2, 2, Err(kind))] {
+    for (key, asc, kind) in replies {
+        for (paths, failing_paths, want) in [(1, 1, Err(kind)), (2, 1, Ok(())), (2, 2, Err(kind))] {
             let mut rig = rig(paths);
-            (0..says).for_each(|_| rig.script.push_back(check(key, asc)));
+            (0..failing_paths).for_each(|_| rig.script.push_back(check(key, asc)));
             rig.submit(write(0, 1));
-            assert_eq!(end(&mut rig), want, "{asc:x} by {says} of {paths} paths");
+            assert_eq!(end(&mut rig), want, "{asc:x} from {failing_paths} of {paths} paths");
         }
     }
 }
@@ -88,7 +88,7 @@ fn write_succeeds_if_only_one_path_is_write_protected() {
 #[test]
 fn busy_path_still_counts_as_an_alternative_path() {
     let mut rig = rig(2);
-    rig.script.extend([says(Status::Busy), check(0x2, 0x3a00)]);
+    rig.script.extend([with_status(Status::Busy), check(0x2, 0x3a00)]);
     rig.submit(write(0, 1));
     rig.wait(Duration::from_secs(5));
     assert_eq!(end(&mut rig), Ok(()));
@@ -97,7 +97,8 @@ fn busy_path_still_counts_as_an_alternative_path() {
 #[test]
 fn request_survives_a_reset_by_each_cluster_node() {
     let mut rig = rig(1);
-    rig.script.extend((0..base::NODES_MAX).flat_map(|_| [says(Status::TaskAborted), check(0x6, 0x2903)]));
+    rig.script
+        .extend((0..base::NODES_MAX).flat_map(|_| [with_status(Status::TaskAborted), check(0x6, 0x2903)]));
     rig.submit(write(0, 1));
     rig.wait(Duration::from_secs(20));
     assert_eq!(end(&mut rig), Ok(()));
@@ -105,10 +106,10 @@ fn request_survives_a_reset_by_each_cluster_node() {
 
 #[test]
 fn transient_errors_are_retried() {
-    for answer in [
-        says(Status::Busy),
-        says(Status::TaskSetFull),
-        says(Status::TaskAborted),
+    for reply in [
+        with_status(Status::Busy),
+        with_status(Status::TaskSetFull),
+        with_status(Status::TaskAborted),
         check(0x2, 0x0401),
         check(0xb, 0x4700),
         check(0x6, 0x2900),
@@ -119,10 +120,10 @@ fn transient_errors_are_retried() {
         Some(CommandOutcome::Lost { sent: true }),
     ] {
         let mut rig = rig(1);
-        rig.script.push_back(answer.clone());
+        rig.script.push_back(reply.clone());
         rig.submit(write(0, 1));
         rig.wait(Duration::from_millis(1100));
-        assert_eq!(end(&mut rig), Ok(()), "{answer:?}");
+        assert_eq!(end(&mut rig), Ok(()), "{reply:?}");
         assert_eq!(rig.read(0, 512), [1; 512]);
     }
 }
@@ -130,8 +131,8 @@ fn transient_errors_are_retried() {
 #[test]
 fn retries_are_bounded() {
     // Retries are limited by count or by time. Each case names the error that the caller then gets.
-    for (answer, kind) in [
-        (says(Status::Busy), IoErrorKind::TimedOut),
+    for (reply, kind) in [
+        (with_status(Status::Busy), IoErrorKind::TimedOut),
         (check(0x2, 0x0401), IoErrorKind::TimedOut),
         (check(0xb, 0x4700), IoErrorKind::Other),
         (check(0x6, 0x2f00), IoErrorKind::Other),
@@ -139,10 +140,10 @@ fn retries_are_bounded() {
         (Some(CommandOutcome::TimedOut), IoErrorKind::TimedOut),
     ] {
         let mut rig = rig(1);
-        rig.script.extend(std::iter::repeat_n(answer.clone(), 100_000));
+        rig.script.extend(std::iter::repeat_n(reply.clone(), 100_000));
         rig.submit(read(0));
         rig.wait(Duration::from_secs(61));
-        assert_eq!(end(&mut rig), Err(kind), "{answer:?}");
+        assert_eq!(end(&mut rig), Err(kind), "{reply:?}");
         rig.script.clear();
         assert_eq!(rig.read(0, 512), [0; 512]);
     }
@@ -166,7 +167,11 @@ fn command_on_a_lost_path_is_retried_on_another() {
     rig.up(failed);
     rig.taken.clear();
     (0..10).for_each(|_| assert_eq!(rig.read(0, 512), [1; 512]));
-    assert!(rig.taken.contains(&0) && rig.taken.contains(&1), "both are used again: {:?}", rig.taken);
+    assert!(
+        rig.taken.contains(&0) && rig.taken.contains(&1),
+        "both paths must be used again: {:?}",
+        rig.taken
+    );
 }
 
 /// The target may still execute commands that it received on the lost session.
@@ -177,12 +182,12 @@ fn lost_write_is_retried_only_after_lun_reset() {
     rig.submit(write(0, 1));
     rig.submit(write(512, 2));
     rig.wait(Duration::from_millis(100));
-    assert_eq!(end(&mut rig), Ok(()), "other blocks do not wait");
+    assert_eq!(end(&mut rig), Ok(()), "writes to other blocks must not wait");
     rig.submit(write(0, 3));
     assert!(rig.finished.is_empty() && rig.events.is_empty());
     rig.down(0);
     rig.up(0);
-    assert_eq!(rig.events, ["reset 0"], "its connection is closed: nothing more comes there");
+    assert_eq!(rig.events, ["reset 0"], "the old connection is closed, so the reset needs no delay");
     assert_eq!(rig.finished.drain(..).map(|f| f.1).collect::<Vec<_>>(), [Ok(()), Ok(())]);
     assert_eq!(rig.read(0, 512), [3; 512]);
     assert!(!rig.disk.has_stale_writes());
@@ -236,10 +241,10 @@ fn lun_reset_aborts_pending_commands_on_other_paths() {
     rig.expect_stale_writes(0);
     rig.hold = false;
     rig.submit(write(0, 1));
-    assert!(rig.events.is_empty(), "they may end by themselves");
+    assert!(rig.events.is_empty(), "pending commands must get time to complete");
     rig.wait(Duration::from_millis(600));
     assert_eq!(rig.events, ["reset 0", "abort 1", "abort 2"]);
-    rig.let_go();
+    rig.release_replies();
     rig.run();
     assert_eq!(rig.finished.drain(..).filter(|f| f.1.is_ok()).count(), 4);
 }
@@ -258,7 +263,7 @@ fn path_selection_follows_alua_access_states() {
     assert_eq!(rig.taken.last(), Some(&0));
     rig.target.unit.set_access_state(1, AccessState::Unavailable, false);
     rig.submit(read(0));
-    assert!(rig.finished.is_empty(), "it waits for a path");
+    assert!(rig.finished.is_empty(), "the read must wait for a usable path");
     rig.target.unit.set_access_state(2, AccessState::ActiveOptimized, false);
     rig.wait(Duration::from_secs(10));
     assert_eq!(end(&mut rig), Ok(()));
@@ -327,7 +332,7 @@ fn retained_writes_are_not_replayed_after_replacement_timeout() {
     assert_eq!(end(&mut rig), Err(IoErrorKind::TimedOut));
     rig.opcodes();
     rig.up(0);
-    assert!(!rig.opcodes().contains(&0x2a), "somebody else may have taken over");
+    assert!(!rig.opcodes().contains(&0x2a), "another host may have taken over the LUN");
     assert_eq!(rig.one(Request::flush()).1.map_err(|e| e.kind), Err(IoErrorKind::Medium));
     rig.one(Request::flush()).1.unwrap();
 }
@@ -355,9 +360,9 @@ fn retained_writes_are_flushed_by_size_and_idle_time() {
         request = rig.one(request).0;
     }
     let flushes = rig.opcodes().iter().filter(|&&c| c == 0x35).count();
-    assert_eq!(flushes, 3, "one for each 32 MiB");
+    assert_eq!(flushes, 3, "expected one flush per 32 MiB");
     rig.wait(Duration::from_secs(31));
-    assert_eq!(rig.opcodes(), [0x35], "an idle disk keeps nothing");
+    assert_eq!(rig.opcodes(), [0x35], "an idle disk must flush its retained writes");
     rig.wait(Duration::from_secs(100));
     assert!(rig.opcodes().is_empty());
 }
@@ -413,9 +418,13 @@ fn reset_recovery_does_not_wait_for_aborted_commands() {
     rig.hold = false;
     rig.submit(read(1024));
     rig.wait(Duration::from_millis(10));
-    assert_eq!(end(&mut rig), Ok(()), "it went on before the others");
-    assert_eq!(rig.opcodes().iter().filter(|&&c| c == 0x2a).count(), 2, "what was kept is written again");
-    rig.let_go();
+    assert_eq!(end(&mut rig), Ok(()), "the read must not wait for the aborted commands");
+    assert_eq!(
+        rig.opcodes().iter().filter(|&&c| c == 0x2a).count(),
+        2,
+        "the retained write must be replayed"
+    );
+    rig.release_replies();
     rig.wait(Duration::from_millis(10));
     assert_eq!(rig.finished.len(), 2);
     rig.finished.clear();
@@ -431,14 +440,14 @@ fn replayed_writes_complete_before_newer_writes() {
     rig.submit(read(0));
     // Both writes are resent. The LUN reports the reset in reply to the second, while the first is still in flight.
     rig.script.extend([None, check(0x6, 0x2902)]);
-    rig.let_go_last();
+    rig.release_last_reply();
     rig.hold = false;
-    rig.let_go_last();
-    assert_eq!(end(&mut rig), Ok(()), "nothing waits for the first one");
+    rig.release_last_reply();
+    assert_eq!(end(&mut rig), Ok(()), "the read must not wait for the first replayed write");
     let newer = Request::write(0, Bufs::from_iter([Buf::copy_of(&[2; 1024])]), false);
     rig.submit(newer);
-    assert!(rig.finished.is_empty(), "it could be written over by the first one");
-    rig.let_go();
+    assert!(rig.finished.is_empty(), "the first replayed write could overwrite the newer one");
+    rig.release_replies();
     rig.run();
     assert_eq!(end(&mut rig), Ok(()));
     assert_eq!(rig.read(0, 1024), [2; 1024]);
@@ -459,7 +468,7 @@ fn repeated_path_loss_before_replay_keeps_retained_writes() {
         rig.up(other);
     }
     assert!(rig.finished.is_empty());
-    rig.let_go();
+    rig.release_replies();
     rig.run();
     assert_eq!(end(&mut rig), Ok(()));
     rig.opcodes();

@@ -72,9 +72,9 @@ enum SimulationEvent {
     /// A reply reaches the initiator.
     Answer { path: usize, session: u64, token: u64, outcome: CommandOutcome, data: Vec<u8> },
     /// A user submits a request.
-    Ask,
+    Submit,
     /// A fault is injected.
-    Trouble,
+    InjectFault,
     /// The initiator logs in again.
     Up { path: usize, turn: u32 },
     /// The replacement timeout expires.
@@ -119,14 +119,14 @@ struct Simulation {
     /// The number of the last request.
     number: u64,
     oracle: Oracle,
-    asked: BTreeMap<u64, RequestKind>,
+    pending: BTreeMap<u64, RequestKind>,
     left: u32,
-    troubles: u32,
+    faults_left: u32,
     /// Users may see errors, because at some point all paths failed permanently or the medium failed.
     may_fail: bool,
-    /// The number of data losses. `told` counts those that a failed flush has reported.
+    /// The number of data losses. `reported_losses` counts those that a failed flush has reported.
     losses: u32,
-    told: u32,
+    reported_losses: u32,
     /// The scan result for the LUN on each path.
     infos: Vec<UnitInfo>,
     /// The target raises no unit attention for a new session, like some real targets.
@@ -181,16 +181,16 @@ fn us(n: u64) -> Duration {
 
 /// Runs one simulation to completion.
 pub(crate) fn run(plan: SimulationParams) -> Result<(), Box<Violation>> {
-    Simulation::new(plan, TraceMode::None).live().map_err(|_| {
+    Simulation::new(plan, TraceMode::None).run_to_completion().map_err(|_| {
         // Repeat the same deterministic run with tracing enabled.
         let mut world = Simulation::new(plan, TraceMode::Keep);
-        let what = world.live().expect_err("the same seed gives the same world");
+        let what = world.run_to_completion().expect_err("the same seed must reproduce the violation");
         Box::new(Violation { plan, what, trace: std::mem::take(&mut world.trace) })
     })
 }
 
 impl Simulation {
-    fn new(plan: SimulationParams, words: TraceMode) -> Simulation {
+    fn new(plan: SimulationParams, trace_mode: TraceMode) -> Simulation {
         let mut random = SeededRandom::new(plan.seed);
         let latency = Latency { min: us(10), max: us(300), slow_one_in: 20, slow_extra: us(5000) };
         let device = FaultConfig {
@@ -228,12 +228,12 @@ impl Simulation {
             links,
             number: 0,
             oracle: Oracle::new(BLOCK as usize),
-            asked: BTreeMap::new(),
+            pending: BTreeMap::new(),
             left: plan.requests,
-            troubles: 0,
+            faults_left: 0,
             may_fail: false,
             losses: 0,
-            told: 0,
+            reported_losses: 0,
             infos,
             quiet: plan.seed % 3 == 1,
             no_fua: plan.seed % 5 == 2,
@@ -244,14 +244,14 @@ impl Simulation {
             answered: BTreeMap::new(),
             users: Rc::default(),
             ending: false,
-            trace: Trace::new(words),
+            trace: Trace::new(trace_mode),
         };
-        world.troubles = world.random.below(12) as u32;
+        world.faults_left = world.random.below(12) as u32;
         for _ in 0..1 + world.random.below(8) {
-            world.soon(0, 100, SimulationEvent::Ask);
+            world.soon(0, 100, SimulationEvent::Submit);
         }
-        if world.troubles > 0 {
-            world.soon(0, 5000, SimulationEvent::Trouble);
+        if world.faults_left > 0 {
+            world.soon(0, 5000, SimulationEvent::InjectFault);
         }
         world
     }
@@ -261,7 +261,7 @@ impl Simulation {
         self.time.after(self.random.time(us(min), us(max)), event);
     }
 
-    fn live(&mut self) -> Result<(), String> {
+    fn run_to_completion(&mut self) -> Result<(), String> {
         let mut quiet_since = self.time.now();
         loop {
             if self.is_finished() {
@@ -275,19 +275,19 @@ impl Simulation {
             let at = self.time.next_due().min(due).min(self.disk.next_deadline());
             if at == Mono::NEVER {
                 return Err(format!(
-                    "nothing happens any more, and {} requests wait: {:#?}",
-                    self.asked.len(),
+                    "no events remain, but {} requests are pending: {:#?}",
+                    self.pending.len(),
                     self.disk
                 ));
             }
             self.time.go(at);
             if self.time.turns() > 20_000 {
-                return Err("time stands still".into());
+                return Err("livelock: simulated time does not advance".into());
             }
-            if self.troubles > 0 || self.left > 0 {
+            if self.faults_left > 0 || self.left > 0 {
                 quiet_since = self.time.now();
             } else if self.time.now().since(quiet_since) > COMPLETION_TIMEOUT {
-                return Err(format!("{} requests wait for ever: {:#?}", self.asked.len(), self.disk));
+                return Err(format!("{} requests never completed: {:#?}", self.pending.len(), self.disk));
             }
             self.turn()?;
         }
@@ -307,7 +307,8 @@ impl Simulation {
         let bufs = Bufs::from_iter([Buf::zeroed((BLOCKS * BLOCK) as usize)]);
         let read = RequestKind::Read(self.oracle.read(0..BLOCKS));
         self.submit(read, Request::read(0, bufs));
-        let flush = RequestKind::Flush(self.oracle.flush(), self.owed.clone(), self.told, self.losses);
+        let flush =
+            RequestKind::Flush(self.oracle.flush(), self.owed.clone(), self.reported_losses, self.losses);
         self.submit(flush, Request::flush());
     }
 
@@ -323,7 +324,7 @@ impl Simulation {
     }
 
     fn is_finished(&self) -> bool {
-        self.left == 0 && self.troubles == 0 && self.asked.is_empty()
+        self.left == 0 && self.faults_left == 0 && self.pending.is_empty()
     }
 
     fn turn(&mut self) -> Result<(), String> {
@@ -375,8 +376,8 @@ impl Simulation {
                     self.answer(path, token, outcome, &data);
                 }
             }
-            SimulationEvent::Ask => self.ask(),
-            SimulationEvent::Trouble => self.trouble()?,
+            SimulationEvent::Submit => self.submit_random_request(),
+            SimulationEvent::InjectFault => self.inject_fault()?,
             SimulationEvent::Up { path, turn } => self.up(path, turn),
             SimulationEvent::Fail { path, turn } => {
                 if self.links[path].turn == turn {
@@ -392,7 +393,7 @@ impl Simulation {
                 }
             }
             SimulationEvent::Access { path } => {
-                trace!(self, "path {path} leads to the medium again");
+                trace!(self, "path {path} is active/optimized again");
                 self.target.unit.set_access_state(1 + path as u16, AccessState::ActiveOptimized, false);
             }
             SimulationEvent::Reset { path, session, token } => self.reset_answered(path, session, token),
@@ -511,14 +512,14 @@ impl Simulation {
         start..(start + 1 + self.random.below(8)).min(BLOCKS)
     }
 
-    fn ask(&mut self) {
+    fn submit_random_request(&mut self) {
         if self.left == 0 {
             return;
         }
         self.left -= 1;
         let blocks = self.span();
         let (offset, len) = (blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
-        let (asked, request) = match self.random.below(20) {
+        let (kind, request) = match self.random.below(20) {
             0..=6 => {
                 let bufs = Bufs::from_iter([Buf::zeroed(len as usize)]);
                 (RequestKind::Read(self.oracle.read(blocks.clone())), Request::read(offset, bufs))
@@ -532,7 +533,7 @@ impl Simulation {
                 )
             }
             15..=17 => (
-                RequestKind::Flush(self.oracle.flush(), self.owed.clone(), self.told, self.losses),
+                RequestKind::Flush(self.oracle.flush(), self.owed.clone(), self.reported_losses, self.losses),
                 Request::flush(),
             ),
             18 if self.random.one_in(2) => (RequestKind::Map, Request::new(Op::Map, offset, len)),
@@ -548,13 +549,13 @@ impl Simulation {
                 )
             }
         };
-        self.submit(asked, request);
+        self.submit(kind, request);
     }
 
-    fn submit(&mut self, asked: RequestKind, mut request: Request) {
+    fn submit(&mut self, kind: RequestKind, mut request: Request) {
         self.number += 1;
-        trace!(self, "user asks {}: {request:?}", self.number);
-        self.asked.insert(self.number, asked);
+        trace!(self, "user submits {}: {request:?}", self.number);
+        self.pending.insert(self.number, kind);
         request.push_frame(Rc::clone(&self.users) as Rc<dyn CompletionHandler>, self.number);
         self.disk.submit(cx!(self), request);
     }
@@ -564,17 +565,18 @@ impl Simulation {
         let Some((id, request)) = self.users.0.take() else {
             return Err("a request came back without its frame".into());
         };
-        let Some(asked) = self.asked.remove(&id) else { return Err(format!("request {id} finished twice")) };
-        trace!(self, "user has {id}: {request:?}");
+        let Some(kind) = self.pending.remove(&id) else { return Err(format!("request {id} finished twice")) };
+        trace!(self, "request {id} completed: {request:?}");
         // A failed flush reports a loss. Only flushes that were submitted before that report may report the same loss again.
-        let excused = matches!(asked, RequestKind::Flush(_, _, told, _) if self.losses > told);
+        let excused =
+            matches!(kind, RequestKind::Flush(_, _, reported_losses, _) if self.losses > reported_losses);
         if let Err(e) = result
             && !self.may_fail
             && !(self.plan.shared && e.kind == IoErrorKind::Medium && excused)
         {
-            return Err(format!("{request:?} failed without a reason"));
+            return Err(format!("{request:?} failed although no fault explains it"));
         }
-        match asked {
+        match kind {
             RequestKind::Read(token) if result.is_err() => self.oracle.read_failed(token),
             RequestKind::Read(token) => {
                 let data: Vec<u8> = request.bufs.iter().map(|b| &b[..]).collect::<Vec<_>>().concat();
@@ -601,19 +603,21 @@ impl Simulation {
             RequestKind::Flush(token, owed, _, losses) => {
                 if result.is_err() {
                     // A loss that occurred after this flush was submitted may still be reported by another flush.
-                    self.told = self.told.max(losses);
+                    self.reported_losses = self.reported_losses.max(losses);
                 }
                 if result.is_err() {
                     self.owed.clear();
                 } else if let Some(block) = owed.intersection(&self.owed).next() {
-                    return Err(format!("flush {id} succeeded, and block {block}, which it covers, is lost"));
+                    return Err(format!(
+                        "flush {id} succeeded, but block {block}, which it covers, was lost"
+                    ));
                 }
                 self.oracle.flush_done(token, result.is_ok());
             }
             RequestKind::Map => {}
         }
         if !self.ending {
-            self.soon(0, 300, SimulationEvent::Ask);
+            self.soon(0, 300, SimulationEvent::Submit);
         }
         Ok(())
     }
@@ -644,6 +648,6 @@ fn disabling_any_safety_rule_causes_a_violation() {
     for rule in SafetyRule::ALL {
         let shared = matches!(rule, SafetyRule::OrderWrites | SafetyRule::FailInDoubt);
         DISABLED_RULE.set(Some(rule));
-        assert!(first(0..20_000, shared).is_some(), "{rule:?} is not missed");
+        assert!(first(0..20_000, shared).is_some(), "disabling {rule:?} caused no violation");
     }
 }

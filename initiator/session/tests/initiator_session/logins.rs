@@ -7,13 +7,13 @@ use initiator_session::{LoginFailure, SessionAction, SessionEndReason, SessionPu
 use iscsi::chap::{Account, Algorithm};
 use iscsi::pdu::*;
 
-fn asked(p: &mut ScriptedTarget) -> (LoginRequest, String) {
+fn login_request(p: &mut ScriptedTarget) -> (LoginRequest, String) {
     let requests = p.requests();
     let [(RequestPdu::Login(request), text)] = &requests[..] else { panic!("{requests:?}") };
     (*request, String::from_utf8(text.clone()).unwrap())
 }
 
-fn answer(p: &mut ScriptedTarget, to: &LoginRequest, status: LoginStatus, text: &str) {
+fn respond(p: &mut ScriptedTarget, to: &LoginRequest, status: LoginStatus, text: &str) {
     let sn = p.sn();
     let response = LoginResponse {
         continues: false,
@@ -28,7 +28,7 @@ fn answer(p: &mut ScriptedTarget, to: &LoginRequest, status: LoginStatus, text: 
         status,
         data_len: 0,
     };
-    p.say(&ResponsePdu::Login(response), text.as_bytes());
+    p.send_pdu(&ResponsePdu::Login(response), text.as_bytes());
 }
 
 /// Stock tgt behaves this way.
@@ -43,14 +43,14 @@ fn login_retries_with_other_chap_algorithms_if_chosen_one_fails() {
         c.credentials.initiator = Some(Account { user: "bob".into(), secret: b"a secret".to_vec() });
         c.credentials.algorithms = algorithms;
         let mut p = ScriptedTarget::connected(c);
-        let (first, text) = asked(&mut p);
+        let (first, text) = login_request(&mut p);
         assert!(text.ends_with("AuthMethod=CHAP,None\0") && first.transit.is_none());
-        answer(&mut p, &first, LoginStatus::Success, "AuthMethod=CHAP\0");
-        let (second, _) = asked(&mut p);
-        answer(&mut p, &second, LoginStatus::Success, "CHAP_A=7\0CHAP_I=1\0CHAP_C=0x0102030405\0");
-        let (third, text) = asked(&mut p);
+        respond(&mut p, &first, LoginStatus::Success, "AuthMethod=CHAP\0");
+        let (second, _) = login_request(&mut p);
+        respond(&mut p, &second, LoginStatus::Success, "CHAP_A=7\0CHAP_I=1\0CHAP_C=0x0102030405\0");
+        let (third, text) = login_request(&mut p);
         assert!(text.starts_with("CHAP_N=bob\0CHAP_R=0x") && third.transit == Some(LoginStage::Operational));
-        answer(&mut p, &third, LoginStatus::InitiatorError, "");
+        respond(&mut p, &third, LoginStatus::InitiatorError, "");
         let Some(again) = again else {
             let end = p.actions.pop();
             let refused = LoginFailure::Refused(LoginStatus::InitiatorError);
@@ -60,12 +60,14 @@ fn login_retries_with_other_chap_algorithms_if_chosen_one_fails() {
             );
             continue;
         };
-        let Some(SessionAction::Connect { conn, .. }) = p.actions.pop() else { panic!("no other attempt") };
+        let Some(SessionAction::Connect { conn, .. }) = p.actions.pop() else {
+            panic!("the login was not retried")
+        };
         (p.conn, p.closed) = (conn, false);
         near!(p, connected, conn);
-        let (first, _) = asked(&mut p);
-        answer(&mut p, &first, LoginStatus::Success, "AuthMethod=CHAP\0");
-        assert_eq!(asked(&mut p).1, again);
+        let (first, _) = login_request(&mut p);
+        respond(&mut p, &first, LoginStatus::Success, "AuthMethod=CHAP\0");
+        assert_eq!(login_request(&mut p).1, again);
     }
 }
 
@@ -74,10 +76,10 @@ fn long_login_text_is_split_and_reassembled() {
     let mut c = config();
     c.alias = Some("long ".repeat(2000));
     let mut p = ScriptedTarget::connected(c);
-    let (first, mut text) = asked(&mut p);
+    let (first, mut text) = login_request(&mut p);
     assert!(first.continues && first.transit.is_none() && text.len() == 8192);
-    answer(&mut p, &first, LoginStatus::Success, "");
-    let (second, rest) = asked(&mut p);
+    respond(&mut p, &first, LoginStatus::Success, "");
+    let (second, rest) = login_request(&mut p);
     assert!(!second.continues && second.transit == Some(LoginStage::Operational));
     text += &rest;
     assert!(text.contains(&"long ".repeat(2000)) && text.ends_with("AuthMethod=None\0"));
@@ -95,12 +97,12 @@ fn long_login_text_is_split_and_reassembled() {
         status: LoginStatus::Success,
         data_len: 0,
     };
-    p.say(&ResponsePdu::Login(piece), b"AuthMethod=No");
-    let (third, text) = asked(&mut p);
+    p.send_pdu(&ResponsePdu::Login(piece), b"AuthMethod=No");
+    let (third, text) = login_request(&mut p);
     assert!(text.is_empty() && third.transit.is_none());
     (piece.continues, piece.sn) = (false, p.sn());
-    p.say(&ResponsePdu::Login(piece), b"ne\0X-vendor.key=1\0");
-    let (fourth, text) = asked(&mut p);
+    p.send_pdu(&ResponsePdu::Login(piece), b"ne\0X-vendor.key=1\0");
+    let (fourth, text) = login_request(&mut p);
     assert_eq!(
         (fourth.transit, text.as_str()),
         (Some(LoginStage::Operational), "X-vendor.key=NotUnderstood\0")
@@ -122,14 +124,14 @@ fn target_can_renegotiate_max_recv_data_segment_length() {
         parameter3: 9,
         data_len: 0,
     };
-    p.say(&ResponsePdu::Async(pdu), &[]);
+    p.send_pdu(&ResponsePdu::Async(pdu), &[]);
     let requests = p.requests();
-    let [(RequestPdu::Text(asked), text)] = &requests[..] else { panic!("{requests:?}") };
+    let [(RequestPdu::Text(request), text)] = &requests[..] else { panic!("{requests:?}") };
     assert_eq!(text, b"MaxRecvDataSegmentLength=262144\0");
-    let (sn, itt) = (p.sn(), asked.itt);
+    let (sn, itt) = (p.sn(), request.itt);
     let pdu =
         TextResponse { final_: true, continues: false, lun: 0, itt, ttt: Tag::RESERVED, sn, data_len: 0 };
-    p.say(&ResponsePdu::Text(pdu), b"MaxRecvDataSegmentLength=1024\0");
+    p.send_pdu(&ResponsePdu::Text(pdu), b"MaxRecvDataSegmentLength=1024\0");
     assert_eq!(p.s.info().connections[0].1.max_send_len, 1024);
     p.submit(1, crate::common::content(4096));
     assert_eq!(p.requests()[0].1.len(), 1024);
@@ -144,12 +146,12 @@ fn additional_connection_sends_tsih_and_omits_session_type() {
     let Some(SessionAction::Connect { conn, .. }) = p.actions.pop() else { panic!("no second connection") };
     p.conn = conn;
     near!(p, connected, conn);
-    let (request, text) = asked(&mut p);
+    let (request, text) = login_request(&mut p);
     assert_eq!((request.tsih, request.cid), (77, 1));
     assert!(text.contains("InitiatorName=") && text.contains("TargetName=") && !text.contains("SessionType"));
 }
 
-fn of_a_node() -> initiator_session::SessionConfig {
+fn cluster_node_config() -> initiator_session::SessionConfig {
     initiator_session::SessionConfig { life: Some("mycluster/4/12/17".parse().unwrap()), ..config() }
 }
 
@@ -158,78 +160,78 @@ const FENCED: &str = "X-dev.plinth.life=Fenced\0";
 #[test]
 fn every_session_login_carries_the_node_incarnation() {
     let named = "X-dev.plinth.life=mycluster/4/12/17\0";
-    let mut c = of_a_node();
+    let mut c = cluster_node_config();
     c.connections = 2;
     let mut p = ScriptedTarget::connected(c.clone());
-    let (first, text) = asked(&mut p);
+    let (first, text) = login_request(&mut p);
     assert!(text.contains(named), "{text}");
     // A target that does not know the key replies NotUnderstood, and the initiator does not answer that.
-    answer(&mut p, &first, LoginStatus::Success, "AuthMethod=None\0X-dev.plinth.life=NotUnderstood\0");
-    assert!(!asked(&mut p).1.contains("life"));
+    respond(&mut p, &first, LoginStatus::Success, "AuthMethod=None\0X-dev.plinth.life=NotUnderstood\0");
+    assert!(!login_request(&mut p).1.contains("life"));
 
     let mut p = ScriptedTarget::connected(c.clone());
     p.login();
     let Some(SessionAction::Connect { conn, .. }) = p.actions.pop() else { panic!("no second connection") };
     p.conn = conn;
     near!(p, connected, conn);
-    assert!(asked(&mut p).1.contains(named), "another connection");
+    assert!(login_request(&mut p).1.contains(named), "an additional connection must send the incarnation");
 
-    let mut p = ScriptedTarget::up(of_a_node());
+    let mut p = ScriptedTarget::up(cluster_node_config());
     let conn = p.conn;
     near!(p, conn_failed, conn, "lost");
-    p.why();
+    p.down_reason();
     p.now = p.s.next_deadline();
     near!(p, tick);
     p.connect();
-    assert!(asked(&mut p).1.contains(named), "after a loss");
+    assert!(login_request(&mut p).1.contains(named), "a reconnect must send the incarnation");
 
     let mut p = ScriptedTarget::connected(initiator_session::SessionConfig {
         purpose: SessionPurpose::Discovery,
         ..c
     });
-    assert!(!asked(&mut p).1.contains("life"), "a discovery has no units to keep anybody from");
+    assert!(!login_request(&mut p).1.contains("life"), "a discovery session has no LUNs to fence");
 }
 
 #[test]
 fn fenced_incarnation_never_retries_login() {
     // At the first login, a fenced incarnation does not retry, although other failures would be retried.
     let fenced = SessionEndReason::Failed(LoginFailure::Fenced("mycluster/4/12/17".parse().unwrap()));
-    let mut c = of_a_node();
+    let mut c = cluster_node_config();
     c.initial_attempts = 8;
     let mut p = ScriptedTarget::connected(c);
-    let (first, _) = asked(&mut p);
-    answer(&mut p, &first, LoginStatus::AuthorizationFailure, FENCED);
+    let (first, _) = login_request(&mut p);
+    respond(&mut p, &first, LoginStatus::AuthorizationFailure, FENCED);
     assert!(matches!(&p.actions[..], [SessionAction::Ended(end)] if *end == fenced), "{:?}", p.actions);
 
     // On a reconnect, the waiting commands complete immediately.
-    let mut p = ScriptedTarget::up(of_a_node());
+    let mut p = ScriptedTarget::up(cluster_node_config());
     p.command(1, crate::common::content(512));
     let conn = p.conn;
     near!(p, conn_failed, conn, "lost");
-    p.why();
+    p.down_reason();
     p.now = p.s.next_deadline();
     near!(p, tick);
     p.connect();
     p.submit(2, crate::common::content(512));
-    let (first, _) = asked(&mut p);
-    answer(&mut p, &first, LoginStatus::AuthorizationFailure, FENCED);
+    let (first, _) = login_request(&mut p);
+    respond(&mut p, &first, LoginStatus::AuthorizationFailure, FENCED);
     assert!(matches!(&p.actions[..], [SessionAction::Ended(end)] if *end == fenced), "{:?}", p.actions);
     assert_eq!(p.done.iter().map(|d| d.0).collect::<Vec<_>>(), [1, 2]);
     p.wait(Duration::from_secs(3600));
-    assert_eq!(p.actions.len(), 1, "it asks nobody any more");
+    assert_eq!(p.actions.len(), 1, "a fenced incarnation must not reconnect");
 }
 
 #[test]
 fn other_login_refusals_are_not_treated_as_fencing() {
     for (life, status, text) in [
         (None, LoginStatus::AuthorizationFailure, FENCED),
-        (of_a_node().life, LoginStatus::AuthorizationFailure, ""),
-        (of_a_node().life, LoginStatus::AuthorizationFailure, "X-dev.plinth.life=NotUnderstood\0"),
-        (of_a_node().life, LoginStatus::NotFound, FENCED),
+        (cluster_node_config().life, LoginStatus::AuthorizationFailure, ""),
+        (cluster_node_config().life, LoginStatus::AuthorizationFailure, "X-dev.plinth.life=NotUnderstood\0"),
+        (cluster_node_config().life, LoginStatus::NotFound, FENCED),
     ] {
         let mut p = ScriptedTarget::connected(initiator_session::SessionConfig { life, ..config() });
-        let (first, _) = asked(&mut p);
-        answer(&mut p, &first, status, text);
+        let (first, _) = login_request(&mut p);
+        respond(&mut p, &first, status, text);
         let refused = SessionEndReason::Failed(LoginFailure::Refused(status));
         assert!(matches!(&p.actions[..], [SessionAction::Ended(end)] if *end == refused), "{:?}", p.actions);
     }

@@ -1,42 +1,42 @@
 //! Tests targets that violate the protocol. Each violation drops the session with a message that names it, and has no other
 //! effect.
 
-use crate::common::{ScriptedTarget, config, content, data_in, room, wire};
+use crate::common::{ScriptedTarget, config, content, data_in, read_buffer, wire};
 use initiator_scsi::{CommandData, CommandOutcome};
 use initiator_session::{LoginFailure, SessionAction, SessionEndReason};
 use iscsi::pdu::*;
 use iscsi::serial::Serial;
 use proptest::prelude::*;
 
-/// Feeds the invalid bytes from `say` while an 8192-byte read and a 300 KiB write are in flight. Returns why the session was
-/// lost.
-fn breach(say: impl FnOnce(&mut ScriptedTarget, Tag, Tag) -> Vec<u8>) -> String {
+/// Feeds the invalid bytes from `make_bytes` while an 8192-byte read and a 300 KiB write are in flight. Returns why the
+/// session was lost.
+fn provoke_violation(make_bytes: impl FnOnce(&mut ScriptedTarget, Tag, Tag) -> Vec<u8>) -> String {
     let mut c = config();
     c.settings.session.initial_r2t = true;
     let mut p = ScriptedTarget::up(c);
-    let read = p.command(1, room(8192));
+    let read = p.command(1, read_buffer(8192));
     let write = p.command(2, content(300 * 1024));
-    let bytes = say(&mut p, read, write);
+    let bytes = make_bytes(&mut p, read, write);
     p.feed(&bytes);
-    let why = p.why();
+    let reason = p.down_reason();
     assert!(p.closed);
     let mut done: Vec<_> = p.done.iter().map(|(token, c)| (*token, c.outcome.clone())).collect();
     done.sort_by_key(|d| d.0);
     assert_eq!(
         done,
         [(1, CommandOutcome::Lost { sent: true }), (2, CommandOutcome::Lost { sent: true })],
-        "{why}"
+        "{reason}"
     );
     // The session reconnects.
     p.wait(std::time::Duration::from_secs(1));
     assert!(matches!(p.actions.pop(), Some(SessionAction::Connect { .. })));
-    why
+    reason
 }
 
 #[track_caller]
-fn says(words: &str, say: impl FnOnce(&mut ScriptedTarget, Tag, Tag) -> Vec<u8>) {
-    let why = breach(say);
-    assert!(why.contains(words), "{why:?} does not say {words:?}");
+fn assert_violation(expected: &str, make_bytes: impl FnOnce(&mut ScriptedTarget, Tag, Tag) -> Vec<u8>) {
+    let reason = provoke_violation(make_bytes);
+    assert!(reason.contains(expected), "{reason:?} does not contain {expected:?}");
 }
 
 fn r2t(p: &ScriptedTarget, itt: Tag, n: u32, offset: u32, desired_len: u32) -> R2t {
@@ -65,17 +65,17 @@ fn invalid_data_in_is_a_protocol_error() {
             wire(&ResponsePdu::DataIn(pdu), &vec![1; len])
         }
     };
-    says("Data-In 1 where 0 was due", one(1, 0, 512));
-    says("512 bytes at 7936 in a transfer of 8192", one(0, 7936, 512));
-    says("at 4294967295 in a transfer", one(0, u32::MAX, 512));
-    says("Data-In at 512 where 0 was due", one(0, 512, 512));
-    says("reads nothing", |p, _, write| {
+    assert_violation("Data-In with DataSN 1, expected 0", one(1, 0, 512));
+    assert_violation("512 bytes at offset 7936 exceeds the transfer length of 8192", one(0, 7936, 512));
+    assert_violation("at offset 4294967295 exceeds the transfer length", one(0, u32::MAX, 512));
+    assert_violation("Data-In at offset 512, expected 0", one(0, 512, 512));
+    assert_violation("reads no data", |p, _, write| {
         wire(&ResponsePdu::DataIn(data_in(write, p.numbers(0), 0, 0, None)), &[1; 512])
     });
-    says("not in flight on this connection", |p, read, _| {
+    assert_violation("not in flight on this connection", |p, read, _| {
         wire(&ResponsePdu::DataIn(data_in(Tag(read.0 ^ 0x10000), p.numbers(0), 0, 0, None)), &[1; 512])
     });
-    says("MaxRecvDataSegmentLength is 262144", |p, read, _| {
+    assert_violation("exceeds the MaxRecvDataSegmentLength of 262144", |p, read, _| {
         wire(&ResponsePdu::DataIn(data_in(read, p.numbers(0), 0, 0, None)), &vec![1; 262_145])
     });
 }
@@ -87,20 +87,22 @@ fn invalid_r2t_is_a_protocol_error() {
             wire(&ResponsePdu::R2t(r2t(p, write, n, offset, len)), &[])
         }
     };
-    says("R2T 3 where 0 was due", one(3, 262_144, 512));
-    says("at 306688 in a transfer of 307200", one(0, 306_688, 513));
-    says("offset 0 after one up to 8192", one(0, 0, 512));
-    says("Desired Data Transfer Length must not be 0", one(0, 262_144, 0));
-    says("writes nothing", |p, read, _| wire(&ResponsePdu::R2t(r2t(p, read, 0, 0, 512)), &[]));
-    says("outstanding R2Ts that were agreed", |p, _, write| {
+    assert_violation("an R2T with R2TSN 3, expected 0", one(3, 262_144, 512));
+    assert_violation("at offset 306688 exceeds the transfer length of 307200", one(0, 306_688, 513));
+    assert_violation("offset 0, but data up to offset 8192", one(0, 0, 512));
+    assert_violation("Desired Data Transfer Length must not be 0", one(0, 262_144, 0));
+    assert_violation("writes no data", |p, read, _| wire(&ResponsePdu::R2t(r2t(p, read, 0, 0, 512)), &[]));
+    assert_violation("more outstanding R2Ts than the negotiated limit", |p, _, write| {
         (0..100).flat_map(|n| wire(&ResponsePdu::R2t(r2t(p, write, n, 262_144 + n * 4, 4)), &[])).collect()
     });
 }
 
 #[test]
 fn invalid_sequence_numbers_are_protocol_errors() {
-    says("StatSN 9 where", |p, read, _| wire(&ResponsePdu::Scsi(scsi(p.numbers(9), read)), &[]));
-    says("ExpCmdSN 1000 where the next command is 3", |p, read, _| {
+    assert_violation("received StatSN 9, expected", |p, read, _| {
+        wire(&ResponsePdu::Scsi(scsi(p.numbers(9), read)), &[])
+    });
+    assert_violation("ExpCmdSN 1000 is ahead of the next CmdSN 3", |p, read, _| {
         let sn = TargetSequenceNumbers { exp_cmd_sn: Serial(1000), max_cmd_sn: Serial(1100), ..p.sn() };
         let mut bytes = wire(&ResponsePdu::DataIn(data_in(read, sn, 0, 0, None)), &[1; 512]);
         bytes.truncate(48 + 512);
@@ -110,40 +112,40 @@ fn invalid_sequence_numbers_are_protocol_errors() {
 
 #[test]
 fn unsolicited_or_malformed_responses_are_protocol_errors() {
-    says("a SCSI Response for task 0x00400000", |p, _, _| {
+    assert_violation("a SCSI Response for task 0x00400000", |p, _, _| {
         wire(&ResponsePdu::Scsi(scsi(p.sn(), Tag(0x40_0000))), &[])
     });
-    says("a SCSI Response with one byte of data", |p, read, _| {
+    assert_violation("a SCSI Response with a one-byte data segment", |p, read, _| {
         wire(&ResponsePdu::Scsi(scsi(p.sn(), read)), &[0])
     });
-    says("300 bytes of sense data in a data segment of 20", |p, read, _| {
+    assert_violation("300 bytes of sense data in a data segment of 20", |p, read, _| {
         let mut data = [0; 20];
         data[..2].copy_from_slice(&300u16.to_be_bytes());
         wire(&ResponsePdu::Scsi(scsi(p.sn(), read)), &data)
     });
-    says("a Task Management Response that answers nothing", |p, read, _| {
+    assert_violation("a Task Management Response that matches no request", |p, read, _| {
         wire(
             &ResponsePdu::Tmf(TmfResponsePdu { response: TmfResponse::Complete, itt: read, sn: p.sn() }),
             &[],
         )
     });
-    says("a NOP-In that answers nothing", |p, read, _| {
+    assert_violation("a NOP-In that matches no request", |p, read, _| {
         let (sn, ttt) = (p.sn(), Tag::RESERVED);
         wire(&ResponsePdu::NopIn(NopIn { lun: 0, itt: read, ttt, sn, data_len: 0 }), &[])
     });
-    says("a Logout Response that answers nothing", |p, read, _| {
+    assert_violation("a Logout Response that matches no request", |p, read, _| {
         let (sn, response) = (p.sn(), LogoutResponse::Success);
         wire(
             &ResponsePdu::Logout(LogoutResponsePdu { response, itt: read, sn, time2wait: 0, time2retain: 0 }),
             &[],
         )
     });
-    says("a Text Response that answers nothing", |p, read, _| {
+    assert_violation("a Text Response that matches no request", |p, read, _| {
         let (sn, ttt) = (p.sn(), Tag::RESERVED);
         let pdu = TextResponse { final_: true, continues: false, lun: 0, itt: read, ttt, sn, data_len: 0 };
         wire(&ResponsePdu::Text(pdu), &[])
     });
-    says("a Login Response after the end of the login", |p, _, _| {
+    assert_violation("a Login Response after the login had finished", |p, _, _| {
         let mut bytes = vec![0; 48];
         (bytes[0], bytes[1]) = (0x23, 0x87);
         bytes[24..28].copy_from_slice(&p.stat_sn.to_be_bytes());
@@ -153,15 +155,15 @@ fn unsolicited_or_malformed_responses_are_protocol_errors() {
 
 #[test]
 fn malformed_headers_are_protocol_errors() {
-    says("opcode 0x1f", |_, _, _| vec![0x1f; 48]);
-    says("wrong end of the connection", |_, _, _| vec![1; 48]);
-    says("TotalAHSLength must be 0", |p, read, _| {
+    assert_violation("opcode 0x1f", |_, _, _| vec![0x1f; 48]);
+    assert_violation("sent in the wrong direction", |_, _, _| vec![1; 48]);
+    assert_violation("TotalAHSLength must be 0", |p, read, _| {
         let mut bytes = wire(&ResponsePdu::Scsi(scsi(p.sn(), read)), &[]);
         bytes[4] = 1;
         bytes.extend([0; 4]);
         bytes
     });
-    says("bit 7 of byte 1", |p, read, _| {
+    assert_violation("bit 7 of byte 1", |p, read, _| {
         let mut bytes = wire(&ResponsePdu::Scsi(scsi(p.sn(), read)), &[]);
         bytes[1] = 0;
         bytes
@@ -170,14 +172,14 @@ fn malformed_headers_are_protocol_errors() {
 
 #[test]
 fn rejects_async_drops_and_ping_floods_close_the_connection() {
-    says("rejected ScsiCommand: reason 0x09 (InvalidPduField)", |p, read, _| {
+    assert_violation("rejected ScsiCommand: reason 0x09 (InvalidPduField)", |p, read, _| {
         let mut bhs = [0; 48];
         bhs[0] = 1;
         bhs[16..20].copy_from_slice(&read.0.to_be_bytes());
         let (reason, sn) = (RejectReason::InvalidPduField, p.sn());
         wire(&ResponsePdu::Reject(Reject { reason, sn, data_sn: Serial(0), data_len: 0 }), &bhs)
     });
-    says("without the header that is rejected", |p, _, _| {
+    assert_violation("without the header of the rejected PDU", |p, _, _| {
         let (reason, sn) = (RejectReason::InvalidPduField, p.sn());
         wire(&ResponsePdu::Reject(Reject { reason, sn, data_sn: Serial(0), data_len: 0 }), &[])
     });
@@ -197,10 +199,13 @@ fn rejects_async_drops_and_ping_floods_close_the_connection() {
             wire(&ResponsePdu::Async(pdu), &[])
         }
     };
-    says("a SCSI event without sense data", message(AsyncEvent::Scsi));
-    says("FastAbort, which was not agreed", message(AsyncEvent::TasksTerminated));
-    says("drops the connection", message(AsyncEvent::ConnectionDrop));
-    says("pings without end", |p, _, _| {
+    assert_violation("a SCSI event without sense data", message(AsyncEvent::Scsi));
+    assert_violation(
+        "FastAbort task termination, which was not negotiated",
+        message(AsyncEvent::TasksTerminated),
+    );
+    assert_violation("is dropping the connection", message(AsyncEvent::ConnectionDrop));
+    assert_violation("keeps sending pings", |p, _, _| {
         let ping = NopIn { lun: 0, itt: Tag::RESERVED, ttt: Tag(1), sn: p.numbers(p.stat_sn), data_len: 0 };
         (0..1000).flat_map(|_| wire(&ResponsePdu::NopIn(ping), &[])).collect()
     });
@@ -214,14 +219,14 @@ fn digest_error_closes_the_connection() {
         let kind = |yes| vec![if yes { DigestKind::Crc32c } else { DigestKind::None }];
         (c.settings.header_digest, c.settings.data_digest) = (kind(header), kind(data));
         let mut p = ScriptedTarget::up(c);
-        p.submit(1, room(4096));
+        p.submit(1, read_buffer(4096));
         let sent = p.sent();
         let itt = Tag(u32::from_be_bytes(*sent[16..].first_chunk().unwrap()));
         let sn = p.numbers(0);
         let mut bytes = wire(&ResponsePdu::DataIn(data_in(itt, sn, 0, 0, None)), &[1; 4096]);
         bytes.extend([0; 4]);
         p.feed(&bytes);
-        assert_eq!(p.why(), if header { "header digest error" } else { "data digest error" });
+        assert_eq!(p.down_reason(), if header { "header digest error" } else { "data digest error" });
         assert_eq!(p.s.info().stats.digest_errors, 1);
         assert_eq!(p.done.len(), 1);
     }
@@ -230,41 +235,41 @@ fn digest_error_closes_the_connection() {
 #[test]
 fn login_protocol_violations_are_reported_with_a_reason() {
     let base = |p: &mut ScriptedTarget| {
-        let [(RequestPdu::Login(asked), _)] = &p.requests()[..] else { panic!() };
+        let [(RequestPdu::Login(request), _)] = &p.requests()[..] else { panic!() };
         LoginResponse {
             continues: false,
-            stage: asked.stage,
-            transit: asked.transit,
+            stage: request.stage,
+            transit: request.transit,
             version_max: 0,
             version_active: 0,
-            isid: asked.isid,
+            isid: request.isid,
             tsih: 1,
-            itt: asked.itt,
+            itt: request.itt,
             sn: TargetSequenceNumbers::default(),
             status: LoginStatus::Success,
             data_len: 0,
         }
     };
-    let check = |words: &str, change: &dyn Fn(&mut LoginResponse), text: &[u8]| {
+    let check = |expected: &str, change: &dyn Fn(&mut LoginResponse), text: &[u8]| {
         let mut p = ScriptedTarget::connected(config());
         let mut response = base(&mut p);
         change(&mut response);
-        p.say(&ResponsePdu::Login(response), text);
-        let Some(SessionAction::Ended(SessionEndReason::Failed(LoginFailure::Protocol(why)))) =
+        p.send_pdu(&ResponsePdu::Login(response), text);
+        let Some(SessionAction::Ended(SessionEndReason::Failed(LoginFailure::Protocol(reason)))) =
             p.actions.pop()
         else {
-            panic!("{words}: {:?}", p.actions)
+            panic!("{expected}: {:?}", p.actions)
         };
-        assert!(why.contains(words), "{why:?} does not say {words:?}");
+        assert!(reason.contains(expected), "{reason:?} does not contain {expected:?}");
         assert!(p.closed);
     };
     let ok = b"AuthMethod=None\0";
-    check("a Login Response for task", &|r| r.itt = Tag(1), ok);
+    check("a Login Response for unknown task", &|r| r.itt = Tag(1), ok);
     check("from stage Operational", &|r| (r.stage, r.transit) = (LoginStage::Operational, None), ok);
     check("to Some(FullFeature)", &|r| r.transit = Some(LoginStage::FullFeature), ok);
     check("version 3", &|r| r.version_active = 3, ok);
     check("does not end with a zero byte", &|_| {}, b"AuthMethod=None");
-    check("HeaderDigest does not belong", &|_| {}, b"AuthMethod=None\0HeaderDigest=None\0");
+    check("HeaderDigest is not allowed in", &|_| {}, b"AuthMethod=None\0HeaderDigest=None\0");
     check("without a TargetAddress", &|r| r.status = LoginStatus::MovedTemporarily, b"");
     check("TargetAddress=a b", &|r| r.status = LoginStatus::MovedTemporarily, b"TargetAddress=a b\0");
     check("a data segment of 9000 bytes", &|_| {}, &[0; 9000]);
@@ -284,21 +289,21 @@ fn endless_login_negotiation_is_aborted() {
             break;
         }
         let requests = p.requests();
-        let [(RequestPdu::Login(asked), _)] = &requests[..] else { panic!() };
+        let [(RequestPdu::Login(request), _)] = &requests[..] else { panic!() };
         let response = LoginResponse {
             continues: true,
-            stage: asked.stage,
+            stage: request.stage,
             transit: None,
             version_max: 0,
             version_active: 0,
-            isid: asked.isid,
+            isid: request.isid,
             tsih: 0,
-            itt: asked.itt,
+            itt: request.itt,
             sn: TargetSequenceNumbers::default(),
             status: LoginStatus::Success,
             data_len: 0,
         };
-        p.say(&ResponsePdu::Login(response), b"X-a=b");
+        p.send_pdu(&ResponsePdu::Login(response), b"X-a=b");
     }
     assert!(matches!(
         p.actions.pop(),
@@ -307,7 +312,7 @@ fn endless_login_negotiation_is_aborted() {
 }
 
 /// Generates nearly valid PDUs, in which each field is randomly either plausible or arbitrary.
-fn nearly() -> impl Strategy<Value = Vec<u8>> {
+fn nearly_valid_pdu() -> impl Strategy<Value = Vec<u8>> {
     let opcode =
         prop::sample::select(vec![0x20u8, 0x21, 0x22, 0x24, 0x25, 0x25, 0x25, 0x26, 0x31, 0x31, 0x32, 0x3f]);
     let number = || prop_oneof![4 => 0u32..6, 1 => any::<u32>()];
@@ -344,12 +349,12 @@ proptest! {
 
     /// Whatever the target sends, every command completes exactly once with its buffers, and the session ends on logout.
     #[test]
-    fn commands_complete_exactly_once_under_arbitrary_pdus(pdus in prop::collection::vec(nearly(), 1..30), piece in 1usize..5000, in_login: bool) {
+    fn commands_complete_exactly_once_under_arbitrary_pdus(pdus in prop::collection::vec(nearly_valid_pdu(), 1..30), piece in 1usize..5000, in_login: bool) {
         let mut p = if in_login { ScriptedTarget::connected(config()) } else { ScriptedTarget::up(config()) };
         p.piece = piece;
         let mut submitted = 0;
         for pdu in pdus {
-            for data in [room(8192), content(8192), CommandData::None] {
+            for data in [read_buffer(8192), content(8192), CommandData::None] {
                 p.submit(submitted, data);
                 submitted += 1;
             }

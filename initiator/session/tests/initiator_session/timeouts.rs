@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{ScriptedTarget, config, content, data_in, room, wire};
+use crate::common::{ScriptedTarget, config, content, data_in, read_buffer, wire};
 use initiator_scsi::{CommandOutcome, Status};
 use initiator_session::{InitiatorSessionState, SessionAction, SessionEndReason};
 use iscsi::pdu::*;
@@ -19,7 +19,7 @@ fn ping_timeout_fires_even_while_commands_are_sent() {
         p.sent();
         p.wait(SECOND);
     }
-    assert_eq!(p.why(), "no answer to a ping for 5s");
+    assert_eq!(p.down_reason(), "no reply to a ping (NOP-Out) within 5s");
 }
 
 #[test]
@@ -32,7 +32,7 @@ fn ping_reply_keeps_connection_and_zero_interval_disables_pings() {
         assert!(ping.immediate && !ping.itt.is_reserved() && ping.ttt.is_reserved());
         assert_eq!(ping.exp_stat_sn.0, p.stat_sn);
         let (sn, itt) = (p.sn(), ping.itt);
-        p.say(&ResponsePdu::NopIn(NopIn { lun: 0, itt, ttt: Tag::RESERVED, sn, data_len: 0 }), &[]);
+        p.send_pdu(&ResponsePdu::NopIn(NopIn { lun: 0, itt, ttt: Tag::RESERVED, sn, data_len: 0 }), &[]);
     }
     assert!(!p.closed);
     let mut c = config();
@@ -54,9 +54,9 @@ fn function(p: &mut ScriptedTarget) -> TmfRequest {
     one
 }
 
-fn answer(p: &mut ScriptedTarget, itt: Tag, response: TmfResponse) {
+fn respond(p: &mut ScriptedTarget, itt: Tag, response: TmfResponse) {
     let sn = p.sn();
-    p.say(&ResponsePdu::Tmf(TmfResponsePdu { response, itt, sn }), &[]);
+    p.send_pdu(&ResponsePdu::Tmf(TmfResponsePdu { response, itt, sn }), &[]);
 }
 
 fn quiet() -> initiator_session::SessionConfig {
@@ -69,26 +69,26 @@ fn quiet() -> initiator_session::SessionConfig {
 fn failed_task_management_escalates_to_a_stronger_function() {
     for refuse in [false, true] {
         let mut p = ScriptedTarget::up(quiet());
-        let late = p.command(1, room(512));
+        let late = p.command(1, read_buffer(512));
         p.wait(30 * SECOND);
         let times = [15 * SECOND, 30 * SECOND, 30 * SECOND];
         let functions = [TmfFunction::AbortTask, TmfFunction::LogicalUnitReset, TmfFunction::TargetWarmReset];
-        for (asked, time) in functions.into_iter().zip(times) {
+        for (expected, time) in functions.into_iter().zip(times) {
             assert!(p.done.is_empty());
             let f = function(&mut p);
-            assert_eq!(f.function, asked);
-            if asked == TmfFunction::AbortTask {
+            assert_eq!(f.function, expected);
+            if expected == TmfFunction::AbortTask {
                 assert_eq!((f.ref_itt, f.ref_cmd_sn), (late, Serial(1)));
             }
             if refuse {
-                answer(&mut p, f.itt, TmfResponse::NotSupported);
+                respond(&mut p, f.itt, TmfResponse::NotSupported);
             } else {
                 p.wait(time - SECOND);
                 assert!(p.sent().is_empty());
                 p.wait(SECOND);
             }
         }
-        assert!(p.why().contains("neither an abort nor a reset ended it"));
+        assert!(p.down_reason().contains("neither an abort nor a reset terminated it"));
         assert_eq!(p.done[0].1.outcome, CommandOutcome::Lost { sent: true });
     }
 }
@@ -96,21 +96,21 @@ fn failed_task_management_escalates_to_a_stronger_function() {
 #[test]
 fn lun_reset_ends_only_commands_sent_before_it() {
     let mut p = ScriptedTarget::up(quiet());
-    p.command(1, room(512));
+    p.command(1, read_buffer(512));
     p.wait(20 * SECOND);
-    p.command(2, room(512));
+    p.command(2, read_buffer(512));
     p.wait(10 * SECOND);
     let abort = function(&mut p);
-    answer(&mut p, abort.itt, TmfResponse::NotSupported);
+    respond(&mut p, abort.itt, TmfResponse::NotSupported);
     let reset = function(&mut p);
-    let after = p.command(3, room(512));
-    answer(&mut p, reset.itt, TmfResponse::Complete);
+    let after = p.command(3, read_buffer(512));
+    respond(&mut p, reset.itt, TmfResponse::Complete);
     let ended: Vec<_> = p.done.iter().map(|(token, c)| (*token, c.outcome.clone())).collect();
     assert_eq!(ended, [(1, CommandOutcome::TimedOut), (2, CommandOutcome::Aborted)]);
     // A late response to a finished task management function is ignored.
-    answer(&mut p, abort.itt, TmfResponse::Complete);
+    respond(&mut p, abort.itt, TmfResponse::Complete);
     let sn = p.sn();
-    p.say(&ResponsePdu::DataIn(data_in(after, sn, 0, 0, Some(0))), &[9; 512]);
+    p.send_pdu(&ResponsePdu::DataIn(data_in(after, sn, 0, 0, Some(0))), &[9; 512]);
     let CommandOutcome::Answered { status: Status::Good, received: 512, .. } = p.done[2].1.outcome else {
         panic!()
     };
@@ -119,12 +119,12 @@ fn lun_reset_ends_only_commands_sent_before_it() {
 #[test]
 fn command_completing_during_abort_keeps_its_response() {
     let mut p = ScriptedTarget::up(quiet());
-    let late = p.command(1, room(512));
+    let late = p.command(1, read_buffer(512));
     p.wait(30 * SECOND);
     let abort = function(&mut p);
     let sn = p.sn();
-    p.say(&ResponsePdu::DataIn(data_in(late, sn, 0, 0, Some(0))), &[9; 512]);
-    answer(&mut p, abort.itt, TmfResponse::NoTask);
+    p.send_pdu(&ResponsePdu::DataIn(data_in(late, sn, 0, 0, Some(0))), &[9; 512]);
+    respond(&mut p, abort.itt, TmfResponse::NoTask);
     assert!(matches!(p.done[..], [(1, ref c)] if matches!(c.outcome, CommandOutcome::Answered { .. })));
     assert!(!p.closed);
 }
@@ -134,7 +134,7 @@ fn command_outside_the_cmdsn_window_times_out_unsent() {
     let mut p = ScriptedTarget::connected(quiet());
     p.window = 1;
     p.login();
-    p.command(1, room(512));
+    p.command(1, read_buffer(512));
     p.submit(2, content(512));
     assert!(p.sent().is_empty());
     p.wait(30 * SECOND);
@@ -147,7 +147,7 @@ fn command_timeout_during_logout_sends_no_abort() {
     let mut c = quiet();
     c.timeouts.logout = 60 * SECOND;
     let mut p = ScriptedTarget::up(c);
-    p.command(1, room(512));
+    p.command(1, read_buffer(512));
     p.wait(20 * SECOND);
     near!(p, logout);
     p.sent();
@@ -169,7 +169,7 @@ fn command_completion_waits_for_the_kernel_to_return_its_buffer() {
     near!(p, logout);
     p.poll();
     assert_eq!(p.s.info().state, InitiatorSessionState::Ended);
-    assert!(!p.actions.iter().any(|a| matches!(a, SessionAction::Ended(_))), "a command is left");
+    assert!(!p.actions.iter().any(|a| matches!(a, SessionAction::Ended(_))), "a command is still pending");
     near!(p, tx_done, p.conn, batch, 0);
     p.poll();
     assert_eq!(p.done[0].1.outcome, CommandOutcome::Lost { sent: true });
@@ -180,7 +180,7 @@ fn command_completion_waits_for_the_kernel_to_return_its_buffer() {
 #[test]
 fn large_read_uses_its_buffer_directly_and_returns_it_on_failure() {
     let mut p = ScriptedTarget::up(quiet());
-    let read = p.command(1, room(65536));
+    let read = p.command(1, read_buffer(65536));
     let sn = p.sn();
     let bytes = wire(&ResponsePdu::DataIn(data_in(read, sn, 0, 0, Some(0))), &vec![3; 65536]);
     p.feed(&bytes[..1000]);

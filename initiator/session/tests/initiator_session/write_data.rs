@@ -1,6 +1,6 @@
 //! Tests write data: what is sent unsolicited, what waits for an R2T, and the order of PDUs.
 
-use crate::common::{ScriptedTarget, config, content, room};
+use crate::common::{ScriptedTarget, config, content, read_buffer};
 use iscsi::pdu::*;
 use iscsi::serial::Serial;
 
@@ -36,19 +36,19 @@ fn unsolicited_data_follows_negotiated_parameters() {
     assert_eq!(unsolicited(false, false, 512), (false, vec![0, 512]));
 }
 
-fn ask(p: &mut ScriptedTarget, itt: Tag, n: u32, ttt: u32, offset: u32, len: u32) {
+fn send_r2t(p: &mut ScriptedTarget, itt: Tag, n: u32, ttt: u32, offset: u32, len: u32) {
     let sn = p.numbers(p.stat_sn);
     let pdu = R2t { lun: 0, itt, ttt: Tag(ttt), sn, r2t_sn: Serial(n), offset, desired_len: len };
-    p.say(&ResponsePdu::R2t(pdu), &[]);
+    p.send_pdu(&ResponsePdu::R2t(pdu), &[]);
 }
 
 #[test]
 fn a_small_command_does_not_wait_for_a_large_write() {
     let mut p = ScriptedTarget::up(config());
     let write = p.command(1, content(4 << 20));
-    ask(&mut p, write, 0, 9, 262_144, 2 << 20);
+    send_r2t(&mut p, write, 0, 9, 262_144, 2 << 20);
     for token in 2..5 {
-        p.submit(token, room(512));
+        p.submit(token, read_buffer(512));
     }
     let kinds: Vec<_> =
         p.requests().into_iter().map(|(pdu, _)| matches!(pdu, RequestPdu::DataOut(_))).collect();
@@ -62,7 +62,7 @@ fn outstanding_r2ts_are_served_in_order() {
     assert_eq!(p.s.info().params.max_outstanding_r2t, 8);
     let write = p.command(1, content(1 << 20));
     for n in 0..8 {
-        ask(&mut p, write, n, 100 + n, 262_144 + n * 10_000, 10_000);
+        send_r2t(&mut p, write, n, 100 + n, 262_144 + n * 10_000, 10_000);
     }
     let sent = p.requests();
     let all: Vec<_> = sent
@@ -80,7 +80,7 @@ fn outstanding_r2ts_are_served_in_order() {
         .collect();
     assert_eq!(all, expected);
     // Those R2Ts are complete, so the target may send as many again.
-    ask(&mut p, write, 8, 200, 400_000, 512);
+    send_r2t(&mut p, write, 8, 200, 400_000, 512);
     assert_eq!(p.requests().len(), 1);
     assert!(!p.closed);
 }

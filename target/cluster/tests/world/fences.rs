@@ -46,7 +46,7 @@ fn run(seed: u64, mutation: Option<Mutation>) -> usize {
             60..200 => world.open(member, "u", seed % 2 == 1),
             200..230 if world.nodes[member].daemon.is_some() => {
                 let (node, confirmed) = (world.random.below(3) as u32, Arc::clone(&confirmed));
-                let told = move |result: Result<(), LedgerError>| {
+                let on_result = move |result: Result<(), LedgerError>| {
                     let (epochs, count) = &mut *confirmed.lock().unwrap();
                     if result.is_ok() {
                         epochs.entry(node).and_modify(|epoch| *epoch = step.max(*epoch)).or_insert(step);
@@ -55,7 +55,7 @@ fn run(seed: u64, mutation: Option<Mutation>) -> usize {
                 };
                 world.post(
                     member,
-                    LedgerEvent::Fence(FenceChange::Close(closed(node, step)), Some(Box::new(told))),
+                    LedgerEvent::Fence(FenceChange::Close(closed(node, step)), Some(Box::new(on_result))),
                 );
             }
             _ => {}
@@ -66,7 +66,7 @@ fn run(seed: u64, mutation: Option<Mutation>) -> usize {
                 let refuses = entry(&world, server, node).is_some_and(|closed| closed.last[0].1 >= epoch);
                 assert!(
                     refuses,
-                    "member {server} serves the unit and admits node {node}, fenced at step {epoch}"
+                    "member {server} serves the LUN and admits node {node}, fenced at step {epoch}"
                 );
             }
         }

@@ -29,28 +29,28 @@ fn acknowledged_changes_are_never_lost_or_contradicted() {
     let kinds = ["register", "reserve", "preempt", "keys", "swap", "take"];
     assert!(
         seeds < 30 || kinds.iter().all(|kind| good.get(kind) >= Some(&(seeds / 2))),
-        "too little happens: {good:?}"
+        "too few commands succeeded: {good:?}"
     );
 }
 
 #[test]
 fn each_mutation_is_detected() {
     // The search starts at the seed that last detected the mutation.
-    for (mutation, first, words) in [
-        (Mutation::StoredBeforeDurable, 15, "an older state is back"),
-        (Mutation::FileNamesNobodyElse, 31, "an older state is back"),
-        (Mutation::AcceptedWithoutAWord, 36, "an older state is back"),
-        (Mutation::HarmlessBeforeFenced, 0, "two nodes serve one unit"),
-        (Mutation::ActsWithoutLease, 0, "a node answers that may not act"),
+    for (mutation, first, expected) in [
+        (Mutation::StoredBeforeDurable, 15, "the reservation state went backward"),
+        (Mutation::FileListsNoOtherHolders, 31, "the reservation state went backward"),
+        (Mutation::AcceptedWithoutAdmin, 36, "the reservation state went backward"),
+        (Mutation::FenceReportedEarly, 0, "two nodes serve one LUN"),
+        (Mutation::ActsWithoutLease, 0, "a node replied without a valid lease"),
         (Mutation::AbortedWithoutWaiting, 0, "a preempted initiator writes"),
         (Mutation::LockedOnOneNode, 1, "COMPARE AND WRITE is not atomic"),
     ] {
         let is_found = |seed: &u64| {
-            catch_panic(|| random_faults::run(*seed, Some(mutation))).is_err_and(|e| e.contains(words))
+            catch_panic(|| random_faults::run(*seed, Some(mutation))).is_err_and(|e| e.contains(expected))
         };
         let seed = (first..300).find(is_found);
         println!("{mutation:?}: seed {seed:?}");
-        assert!(seed.is_some(), "{mutation:?} is not found");
+        assert!(seed.is_some(), "{mutation:?} was not detected");
     }
 }
 

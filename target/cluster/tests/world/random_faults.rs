@@ -124,7 +124,7 @@ impl InitiatorModel {
         }
     }
 
-    fn judge(&mut self, world: &mut Simulation) {
+    fn check_observations(&mut self, world: &mut Simulation) {
         // An initiator loses its reservation if its node leaves the group or closes its session.
         self.holder.take_if(|holder| !world.has_session(*holder) || !world.members.contains(&holder.0));
         while let Some(seen) = world.seen.pop_front() {
@@ -139,13 +139,13 @@ impl InitiatorModel {
                     );
                 }
                 Observation::Answer { id, node, status, sense, data } => {
-                    assert!(world.serves(node), "a node answers that may not act");
+                    assert!(world.serves(node), "a node replied without a valid lease");
                     let others = (0..world.nodes.len()).filter(|&other| other != node && world.serves(other));
-                    assert!(self.is_shared || others.count() == 0, "two nodes serve one unit");
-                    let is_harmless = status != Status::CheckCondition || [6, 0xe].contains(&sense[2]);
+                    assert!(self.is_shared || others.count() == 0, "two nodes serve one LUN");
+                    let is_expected = status != Status::CheckCondition || [6, 0xe].contains(&sense[2]);
                     assert!(
-                        is_harmless || (self.is_shared && sense[12..14] == [4, 0xc]),
-                        "an error: {sense:x?}"
+                        is_expected || (self.is_shared && sense[12..14] == [4, 0xc]),
+                        "unexpected sense data: {sense:x?}"
                     );
                     let command = self.commands.remove(&id).unwrap();
                     if status == Status::Good {
@@ -190,7 +190,7 @@ impl InitiatorModel {
                     generation >= command.generation && command.keys.iter().all(has) && first == data;
                 assert!(
                     is_later,
-                    "an older state is back: {generation}, not {}: {keys:x?}",
+                    "the reservation state went backward: generation {generation}, expected at least {}: {keys:x?}",
                     command.generation
                 );
                 self.generation = self.generation.max(generation);
@@ -203,7 +203,7 @@ impl InitiatorModel {
             CommandKind::Take(resets) => {
                 let is_sure = resets == Some(self.resets.len() as u64) && is_member;
                 let is_free = self.holder.is_none_or(|holder| holder == command.who);
-                assert!(is_free || !is_sure, "two initiators have the unit by RESERVE(6)");
+                assert!(is_free || !is_sure, "two initiators hold a RESERVE(6) reservation");
                 self.holder = self.holder.or(is_sure.then_some(command.who));
                 "take"
             }
@@ -213,7 +213,7 @@ impl InitiatorModel {
         *self.good.entry(name).or_default() += 1;
     }
 
-    fn accident(&mut self, world: &mut Simulation) {
+    fn random_event(&mut self, world: &mut Simulation) {
         let node = world.random.below(world.nodes.len() as u64) as usize;
         match world.random.below(4000) {
             0 => world.crash(node),
@@ -231,7 +231,7 @@ impl InitiatorModel {
             50..150 => world.start(node),
             150..300 => world.open(node, "u", self.is_shared),
             300..400
-                if world.mutation == Some(Mutation::AcceptedWithoutAWord)
+                if world.mutation == Some(Mutation::AcceptedWithoutAdmin)
                     && world.members.contains(&node) =>
             {
                 world.post(node, LedgerEvent::Accept);
@@ -243,10 +243,10 @@ impl InitiatorModel {
 
     fn settle(&mut self, world: &mut Simulation) {
         let mut is_quiet = |_| {
-            self.judge(world);
+            self.check_observations(world);
             !world.advance()
         };
-        assert!((0..1_000_000).any(&mut is_quiet), "it never comes to rest");
+        assert!((0..1_000_000).any(&mut is_quiet), "the simulation never becomes idle");
     }
 }
 
@@ -258,11 +258,11 @@ pub fn run(seed: u64, mutation: Option<Mutation>) -> InitiatorModel {
         InitiatorModel { is_shared: seed % 2 == 1, is_legacy: seed % 10 >= 8, ..InitiatorModel::default() };
     (0..nodes).for_each(|node| world.start(node));
     for _ in 0..STEPS {
-        users.accident(&mut world);
-        users.judge(&mut world);
+        users.random_event(&mut world);
+        users.check_observations(&mut world);
         for _ in 0..nodes {
             world.stir();
-            users.judge(&mut world);
+            users.check_observations(&mut world);
         }
     }
     // With all nodes back, each must be able to serve the LUN, with every change that was ever acknowledged.
@@ -283,7 +283,7 @@ pub fn run(seed: u64, mutation: Option<Mutation>) -> InitiatorModel {
         }
         assert!(
             users.good.get("keys").copied() > before,
-            "no answer: {:?}",
+            "READ KEYS did not succeed: {:?}",
             world.daemon(node).machine.report()
         );
         if !users.is_shared {

@@ -39,9 +39,9 @@ impl Simulation {
         *self.lun(node).unwrap().told.lock().unwrap()
     }
 
-    fn said(&mut self, command: u64) -> CommandResult {
+    fn result_of(&mut self, command: u64) -> CommandResult {
         self.settle();
-        let said = self.seen.drain(..).find_map(|seen| match seen {
+        let result = self.seen.drain(..).find_map(|seen| match seen {
             Observation::Answer { id, status, sense, data, .. } if id == command => Some(match status {
                 Status::Good => CommandResult::Good(data),
                 Status::ReservationConflict => CommandResult::Conflict,
@@ -49,22 +49,22 @@ impl Simulation {
             }),
             _ => None,
         });
-        said.unwrap_or(CommandResult::Nothing)
+        result.unwrap_or(CommandResult::Nothing)
     }
 
     /// Runs a command, after clearing the unit attention if the session is new.
-    fn ask(&mut self, who: (usize, u8), (cdb, out): Cmd) -> CommandResult {
+    fn execute(&mut self, who: (usize, u8), (cdb, out): Cmd) -> CommandResult {
         if !self.has_session(who) {
             self.command(who, &[0; 6], &[]);
             self.settle();
         }
         let id = self.command(who, &cdb, &out).unwrap();
-        self.said(id)
+        self.result_of(id)
     }
 
     #[track_caller]
     fn data(&mut self, who: (usize, u8), command: Cmd) -> Vec<u8> {
-        match self.ask(who, command) {
+        match self.execute(who, command) {
             CommandResult::Good(data) => data,
             other => panic!("{other:?}"),
         }
@@ -86,20 +86,24 @@ fn failover_preserves_lun_state_set_by_initiators() {
     assert_eq!(world.serve(A, "u", false), Some(Ok(())));
     let mut page = world.data((A, 0), cdb::plain(&[0x1a, 8, 8, 0, 255, 0]));
     (page[0], page[2], page[6]) = (0, 0, page[6] & !4);
-    assert_eq!(world.ask((A, 0), (vec![0x15, 0x10, 0, 0, page.len() as u8, 0], page)), GOOD);
+    assert_eq!(world.execute((A, 0), (vec![0x15, 0x10, 0, 0, page.len() as u8, 0], page)), GOOD);
     for initiator in [0, 1] {
-        assert_eq!(world.ask((A, initiator), cdb::out(cdb::REGISTER, 0, 7 + u64::from(initiator))), GOOD);
+        assert_eq!(world.execute((A, initiator), cdb::out(cdb::REGISTER, 0, 7 + u64::from(initiator))), GOOD);
     }
-    assert_eq!(world.ask((A, 0), cdb::out(cdb::RESERVE, 7, 0)), GOOD);
+    assert_eq!(world.execute((A, 0), cdb::out(cdb::RESERVE, 7, 0)), GOOD);
     let status = world.data((A, 1), cdb::report(3));
     world.crash(A);
     assert_eq!(world.serve(B, "u", false), Some(Ok(())));
-    assert_eq!(world.ask((B, 1), cdb::report(3)), CommandResult::Nothing, "the other node may still write");
+    assert_eq!(
+        world.execute((B, 1), cdb::report(3)),
+        CommandResult::Nothing,
+        "the other node may still write"
+    );
     world.fence(A);
     world.settle();
     assert_eq!(world.data((B, 1), cdb::report(3)), status);
     assert_eq!(
-        [0, 2].map(|initiator| world.ask((B, initiator), cdb::write(0, 1))),
+        [0, 2].map(|initiator| world.execute((B, initiator), cdb::write(0, 1))),
         [GOOD, CommandResult::Conflict]
     );
     assert!(!write_cache(&mut world, B));
@@ -108,7 +112,7 @@ fn failover_preserves_lun_state_set_by_initiators() {
     world.close(B);
     world.settle();
     world.serve(B, "u", false);
-    assert!(write_cache(&mut world, B), "a reset ends what was selected");
+    assert!(write_cache(&mut world, B), "a reset must revert MODE SELECT changes");
     assert_eq!(world.data((B, 1), cdb::report(3)), status);
 }
 
@@ -116,14 +120,14 @@ fn failover_preserves_lun_state_set_by_initiators() {
 fn report_names_node_that_has_not_persisted_a_change() {
     let mut world = Simulation::of(2);
     world.serve(A, "u", false);
-    assert_eq!(world.ask((A, 0), cdb::six(0)), GOOD);
+    assert_eq!(world.execute((A, 0), cdb::six(0)), GOOD);
     world.nodes[B].is_stuck = true;
     let (cdb, out) = cdb::out(cdb::REGISTER, 0, 7);
     let command = world.command((A, 0), &cdb, &out).unwrap();
-    assert_eq!(world.said(command), CommandResult::Nothing);
+    assert_eq!(world.result_of(command), CommandResult::Nothing);
     assert_eq!(world.daemon(A).machine.report().units[0].unpersisted_nodes, [2]);
     world.nodes[B].is_stuck = false;
-    assert_eq!(world.said(command), GOOD);
+    assert_eq!(world.result_of(command), GOOD);
     assert!(world.daemon(A).machine.report().units[0].unpersisted_nodes.is_empty());
 }
 
@@ -133,9 +137,13 @@ fn second_node_is_rejected_unless_both_serve_lun_as_shared() {
         let mut world = Simulation::of(2);
         world.serve(A, "u", first);
         assert_eq!(world.serve(B, "u", second), Some(Err(LedgerError::Taken(base::NodeId(1)))));
-        assert_eq!(world.ask((B, 0), cdb::read()), CommandResult::Nothing);
+        assert_eq!(world.execute((B, 0), cdb::read()), CommandResult::Nothing);
         assert!(
-            world.daemon(B).machine.report().units[0].waits.as_ref().unwrap().starts_with("node 1 serves it")
+            world.daemon(B).machine.report().units[0]
+                .waits
+                .as_ref()
+                .unwrap()
+                .starts_with("node 1 already serves this LUN")
         );
     }
 }
@@ -146,13 +154,13 @@ fn after_power_loss_stale_node_waits_for_node_with_newer_state() {
     world.crash(A);
     world.fence(A);
     world.serve(B, "u", false);
-    assert_eq!(world.ask((B, 0), cdb::out(cdb::REGISTER, 0, 7)), GOOD);
+    assert_eq!(world.execute((B, 0), cdb::out(cdb::REGISTER, 0, 7)), GOOD);
     let keys = world.data((B, 0), cdb::report(0));
     world.power_cut();
     world.start(A);
     world.serve(A, "u", false);
-    assert_eq!(world.ask((A, 0), cdb::report(0)), CommandResult::Nothing);
-    assert!(world.unknown(A).starts_with("node 2 may have later reservations"));
+    assert_eq!(world.execute((A, 0), cdb::report(0)), CommandResult::Nothing);
+    assert!(world.unknown(A).starts_with("waiting for node 2, which may have newer reservations"));
     world.start(B);
     world.settle();
     assert_eq!(world.data((A, 0), cdb::report(0)), keys);
@@ -164,7 +172,7 @@ fn state_accepted_by_admin_becomes_authoritative() {
     world.crash(A);
     world.fence(A);
     world.serve(B, "u", false);
-    (1..20).for_each(|key| assert_eq!(world.ask((B, 0), cdb::out(cdb::REGISTER, 0, key)), GOOD));
+    (1..20).for_each(|key| assert_eq!(world.execute((B, 0), cdb::out(cdb::REGISTER, 0, key)), GOOD));
     world.power_cut();
     world.start(A);
     assert!(!world.unknown(A).is_empty() && world.daemon(A).machine.report().can_accept);
@@ -192,7 +200,7 @@ fn corrupt_ledger_file_is_repaired_only_from_running_peer() {
         world.nodes[A].file.as_mut().unwrap()[20] ^= 1;
         world.start(A);
         world.start(B);
-        assert_eq!(world.unknown(A).starts_with("the file of node 1 is damaged"), all);
+        assert_eq!(world.unknown(A).starts_with("the state file on node 1 is corrupt"), all);
     }
 }
 
@@ -215,13 +223,13 @@ fn joining_node_receives_full_luns_and_forget_propagates() {
         data[20] = 0x08;
         data.extend((ids.len() as u32).to_be_bytes().iter().chain(&ids));
         cdb[5..9].copy_from_slice(&(data.len() as u32).to_be_bytes());
-        assert_eq!(world.ask((A, 0), (cdb, data)), GOOD);
-        assert_eq!(world.ask((A, 1), cdb::out(cdb::REGISTER, 0, 1)), CommandResult::Sense(5, 0x5504));
+        assert_eq!(world.execute((A, 0), (cdb, data)), GOOD);
+        assert_eq!(world.execute((A, 1), cdb::out(cdb::REGISTER, 0, 1)), CommandResult::Sense(5, 0x5504));
         world.post(
             A,
             LedgerEvent::Forget(
                 name.into(),
-                Box::new(|said| assert!(matches!(said, Err(LedgerError::InUse(_))))),
+                Box::new(|result| assert!(matches!(result, Err(LedgerError::InUse(_))))),
             ),
         );
         world.settle();
@@ -230,7 +238,7 @@ fn joining_node_receives_full_luns_and_forget_propagates() {
     }
     world.start(B);
     world.settle();
-    world.post(B, LedgerEvent::Forget("u".into(), Box::new(|said| said.unwrap())));
+    world.post(B, LedgerEvent::Forget("u".into(), Box::new(|result| result.unwrap())));
     world.settle();
     for node in [A, B] {
         let units = world.daemon(node).machine.report().units;
@@ -248,37 +256,41 @@ fn shared() -> Simulation {
 fn unit_attentions_reach_initiators_on_other_node() {
     let (mut world, one, other) = (shared(), (A, 0), (B, 1));
     let tur = || cdb::six(0);
-    for (action, key, told) in
+    for (action, key, attention) in
         [(cdb::RELEASE, 0, 0x2a04), (cdb::PREEMPT_AND_ABORT, 8, 0x2a05), (cdb::CLEAR, 0, 0x2a03)]
     {
-        assert_eq!(world.ask(one, cdb::out(cdb::REGISTER, 0, 7)), GOOD);
-        assert_eq!(world.ask(other, cdb::out(cdb::REGISTER, 0, 8)), GOOD);
-        assert_eq!(world.ask(one, cdb::out(cdb::RESERVE, 7, 0)), GOOD);
+        assert_eq!(world.execute(one, cdb::out(cdb::REGISTER, 0, 7)), GOOD);
+        assert_eq!(world.execute(other, cdb::out(cdb::REGISTER, 0, 8)), GOOD);
+        assert_eq!(world.execute(one, cdb::out(cdb::RESERVE, 7, 0)), GOOD);
         assert_eq!(
-            world.ask((B, 0), cdb::write(0, 1)),
+            world.execute((B, 0), cdb::write(0, 1)),
             CommandResult::Conflict,
             "another target port is another nexus"
         );
-        assert_eq!(world.ask(one, cdb::out(action, 7, key)), GOOD);
+        assert_eq!(world.execute(one, cdb::out(action, 7, key)), GOOD);
         assert_eq!(
-            [world.ask(other, tur()), world.ask(other, tur())],
-            [CommandResult::Sense(ATTENTION, told), GOOD]
+            [world.execute(other, tur()), world.execute(other, tur())],
+            [CommandResult::Sense(ATTENTION, attention), GOOD]
         );
-        assert_eq!(world.ask(one, tur()), GOOD);
+        assert_eq!(world.execute(one, tur()), GOOD);
     }
     let (cdb, mut data) = cdb::out(cdb::REGISTER, 0, 7);
     data[20] = 0x04;
-    assert_eq!(world.ask(one, (cdb, data)), GOOD);
-    assert_eq!(world.ask((B, 0), cdb::out(cdb::RESERVE, 7, 0)), GOOD, "ALL_TG_PT has the other node's port");
+    assert_eq!(world.execute(one, (cdb, data)), GOOD);
+    assert_eq!(
+        world.execute((B, 0), cdb::out(cdb::RESERVE, 7, 0)),
+        GOOD,
+        "ALL_TG_PT must include the other node's port"
+    );
 }
 
 #[test]
 fn reserve_6_is_released_by_reset_session_loss_or_fencing() {
     let (mut world, one, other) = (shared(), (A, 0), (B, 1));
     for end in 0..3 {
-        assert_eq!(world.ask(one, cdb::six(0x16)), GOOD);
+        assert_eq!(world.execute(one, cdb::six(0x16)), GOOD);
         assert_eq!(
-            [world.ask(other, cdb::six(0x16)), world.ask(other, cdb::read())],
+            [world.execute(other, cdb::six(0x16)), world.execute(other, cdb::read())],
             [CommandResult::Conflict, CommandResult::Conflict]
         );
         match end {
@@ -287,21 +299,25 @@ fn reserve_6_is_released_by_reset_session_loss_or_fencing() {
                 world.settle();
                 assert_eq!(*verdict.lock().unwrap(), Some(ClusterVerdict::Agreed));
                 [one, other].into_iter().for_each(|who| {
-                    assert_eq!(world.ask(who, cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2903));
+                    assert_eq!(world.execute(who, cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2903));
                 });
             }
             1 => world.lun(A).unwrap().end_session(0),
             _ => {
                 world.crash(A);
                 world.settle();
-                assert_eq!(world.ask(other, cdb::write(0, 1)), CommandResult::Conflict, "until it is fenced");
+                assert_eq!(
+                    world.execute(other, cdb::write(0, 1)),
+                    CommandResult::Conflict,
+                    "the reservation must last until its node is fenced"
+                );
                 world.fence(A);
                 world.settle();
-                assert_eq!(world.ask(other, cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2a06));
+                assert_eq!(world.execute(other, cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2a06));
             }
         }
         world.settle();
-        assert_eq!(world.ask(other, cdb::write(0, 1)), GOOD);
+        assert_eq!(world.execute(other, cdb::write(0, 1)), GOOD);
     }
 }
 
@@ -317,7 +333,7 @@ fn both_nodes_report_both_port_groups_and_their_states() {
         assert_eq!(
             world.data((node, 0), cdb::plain(&[0x12, 0, 0, 0, 36, 0]))[5] & 0x30,
             0x10,
-            "implicit alone"
+            "only implicit ALUA must be reported"
         );
         let page = world.data((node, 0), cdb::plain(&[0x12, 1, 0x83, 1, 0, 0]));
         for kind in [0x94, 0x95] {
@@ -326,7 +342,7 @@ fn both_nodes_report_both_port_groups_and_their_states() {
     }
     let changed = |world: &mut Simulation| {
         world.settle();
-        assert_eq!(world.ask((B, 0), cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2a06));
+        assert_eq!(world.execute((B, 0), cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2a06));
         groups(world, B)
     };
     world.crash(A);
@@ -344,8 +360,8 @@ fn both_nodes_report_both_port_groups_and_their_states() {
 fn write_in_flight() -> (Simulation, scsi::shared_writes::SharedWrite) {
     let mut world = Simulation::of(2);
     assert_eq!([A, B].map(|node| world.serve(node, "disk", true)), [Some(Ok(())); 2]);
-    let heard = world.elapse(Duration::ZERO);
-    let write = world.lun(A).unwrap().unit.track_write(0..512, heard).unwrap();
+    let received_at = world.elapse(Duration::ZERO);
+    let write = world.lun(A).unwrap().unit.track_write(0..512, received_at).unwrap();
     world.elapse(SILENCE_MAX - Duration::from_nanos(1));
     world.data((B, 2), cdb::read());
     (world, write)
@@ -358,17 +374,17 @@ fn write_on_a_paused_node_is_not_overtaken() {
     world.elapse(POLL_VALIDITY);
     let (cdb, data) = cdb::write(0, 7);
     let write = world.command((B, 2), &cdb, &data).unwrap();
-    assert_eq!(world.said(write), CommandResult::Nothing);
-    assert_eq!(world.ask((B, 2), cdb::six(0)), GOOD, "TEST UNIT READY does not wait");
+    assert_eq!(world.result_of(write), CommandResult::Nothing);
+    assert_eq!(world.execute((B, 2), cdb::six(0)), GOOD, "TEST UNIT READY does not wait");
     world.elapse(Duration::from_secs(5));
     assert_eq!(world.daemon(B).machine.report().units[0].unresponsive, [1]);
 
     world.nodes[A].is_paused = false;
-    assert_eq!(world.said(write), CommandResult::Nothing);
-    assert_eq!(world.ask((B, 2), cdb::write(1, 8)), GOOD, "other blocks do not wait");
+    assert_eq!(world.result_of(write), CommandResult::Nothing);
+    assert_eq!(world.execute((B, 2), cdb::write(1, 8)), GOOD, "other blocks do not wait");
     assert_eq!(world.daemon(B).machine.report().units[0].delay(), None);
     drop(stalled);
-    assert_eq!((world.said(write), world.first_block()), (GOOD, 7));
+    assert_eq!((world.result_of(write), world.first_block()), (GOOD, 7));
 }
 
 #[test]
@@ -378,12 +394,12 @@ fn write_on_a_failed_node_is_not_overtaken_before_that_node_is_fenced() {
     world.lose(A);
     world.elapse(POLL_VALIDITY);
     world.settle();
-    world.ask((B, 2), cdb::six(0));
+    world.execute((B, 2), cdb::six(0));
     let (cdb, data) = cdb::write(0, 7);
     let write = world.command((B, 2), &cdb, &data).unwrap();
-    assert_eq!(world.said(write), CommandResult::Nothing);
+    assert_eq!(world.result_of(write), CommandResult::Nothing);
     world.fence(A);
-    assert_eq!((world.said(write), world.first_block()), (GOOD, 7));
+    assert_eq!((world.result_of(write), world.first_block()), (GOOD, 7));
 }
 
 #[test]
@@ -392,22 +408,22 @@ fn aborted_write_gets_a_barrier_without_a_poll() {
     stalled.set_barrier();
     world.settle();
     let read = world.command((B, 2), &cdb::read().0, &[]).unwrap();
-    assert_eq!(world.said(read), CommandResult::Nothing);
+    assert_eq!(world.result_of(read), CommandResult::Nothing);
     drop(stalled);
-    assert!(matches!(world.said(read), CommandResult::Good(_)));
+    assert!(matches!(world.result_of(read), CommandResult::Good(_)));
 }
 
 #[test]
 fn more_stalled_writes_than_the_ledger_has_locks_do_not_prevent_preemption() {
     let (mut world, first) = write_in_flight();
     drop(first);
-    let (unit, heard) = (world.lun(A).unwrap().unit.clone(), world.elapse(Duration::ZERO));
-    let mut stalled: Vec<_> = (1..5000).map(|_| unit.track_write(1024..1536, heard)).collect();
-    stalled.push(unit.track_write(0..512, heard));
+    let (unit, received_at) = (world.lun(A).unwrap().unit.clone(), world.elapse(Duration::ZERO));
+    let mut stalled: Vec<_> = (1..5000).map(|_| unit.track_write(1024..1536, received_at)).collect();
+    stalled.push(unit.track_write(0..512, received_at));
     world.elapse(SILENCE_MAX);
     let read = world.command((B, 2), &cdb::read().0, &[]).unwrap();
-    assert_eq!(world.said(read), CommandResult::Nothing);
-    assert_eq!(world.ask((B, 2), cdb::out(cdb::REGISTER, 0, 1)), GOOD);
+    assert_eq!(world.result_of(read), CommandResult::Nothing);
+    assert_eq!(world.execute((B, 2), cdb::out(cdb::REGISTER, 0, 1)), GOOD);
     stalled.truncate(BARRIERS_MAX);
-    assert!(matches!(world.said(read), CommandResult::Good(_)));
+    assert!(matches!(world.result_of(read), CommandResult::Good(_)));
 }

@@ -24,9 +24,9 @@ pub const BLOCK: usize = 512;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
     StoredBeforeDurable,
-    FileNamesNobodyElse,
-    AcceptedWithoutAWord,
-    HarmlessBeforeFenced,
+    FileListsNoOtherHolders,
+    AcceptedWithoutAdmin,
+    FenceReportedEarly,
     ActsWithoutLease,
     AbortedWithoutWaiting,
     LockedOnOneNode,
@@ -40,7 +40,7 @@ struct SimulatedLink {
     seat: LocalLunId,
     events: EventQueue,
     is_served: Arc<AtomicBool>,
-    may_act: Arc<AtomicBool>,
+    has_lease: Arc<AtomicBool>,
     clock: Arc<AtomicU64>,
     mutation: Option<Mutation>,
 }
@@ -54,19 +54,19 @@ impl std::fmt::Debug for SimulatedLink {
 impl cluster::LunCluster for SimulatedLink {
     fn serves(&self) -> bool {
         self.is_served.load(Ordering::Relaxed)
-            && (self.may_act.load(Ordering::Relaxed) || self.mutation == Some(Mutation::ActsWithoutLease))
+            && (self.has_lease.load(Ordering::Relaxed) || self.mutation == Some(Mutation::ActsWithoutLease))
     }
 
     fn now(&self) -> Mono {
         Mono::from_nanos(self.clock.load(Ordering::Relaxed))
     }
 
-    fn ask(&self, wish: ClusterRequest) {
-        match wish {
-            ClusterRequest::Lock(_, _, answer) if self.mutation == Some(Mutation::LockedOnOneNode) => {
-                answer(ClusterVerdict::Agreed);
+    fn ask(&self, request: ClusterRequest) {
+        match request {
+            ClusterRequest::Lock(_, _, callback) if self.mutation == Some(Mutation::LockedOnOneNode) => {
+                callback(ClusterVerdict::Agreed);
             }
-            wish => self.events.lock().unwrap().push_back(LedgerEvent::LunRequest(self.seat, wish)),
+            request => self.events.lock().unwrap().push_back(LedgerEvent::LunRequest(self.seat, request)),
         }
     }
 }
@@ -114,7 +114,7 @@ enum DeferredAction {
 pub struct SimulatedDaemon {
     pub machine: LedgerMachine,
     events: EventQueue,
-    may_act: Arc<AtomicBool>,
+    has_lease: Arc<AtomicBool>,
     inbox: VecDeque<GroupEvent>,
     outbox: VecDeque<Vec<u8>>,
     storing: Option<PersistedLedger>,
@@ -177,7 +177,7 @@ fn id(node: usize) -> NodeId {
     NodeId(node as u32 + 1)
 }
 
-fn life(node: usize) -> NodeIncarnation {
+fn incarnation(node: usize) -> NodeIncarnation {
     NodeIncarnation { cluster: "c".into(), node: id(node), incarnation: Incarnation(1), epoch: Epoch(1) }
 }
 
@@ -229,10 +229,10 @@ impl Simulation {
 
     /// Whether the node really serves the LUN and holds a valid lease, regardless of what it believes.
     pub fn serves(&self, node: usize) -> bool {
-        let Some(SimulatedDaemon { lun: Some(lun), may_act, .. }) = &self.nodes[node].daemon else {
+        let Some(SimulatedDaemon { lun: Some(lun), has_lease, .. }) = &self.nodes[node].daemon else {
             return false;
         };
-        lun.is_served.load(Ordering::Relaxed) && may_act.load(Ordering::Relaxed)
+        lun.is_served.load(Ordering::Relaxed) && has_lease.load(Ordering::Relaxed)
     }
 
     pub fn has_session(&mut self, (node, initiator): (usize, u8)) -> bool {
@@ -243,9 +243,9 @@ impl Simulation {
         number(&self.disk)
     }
 
-    fn publish(&mut self, news: &GroupEvent) {
+    fn publish(&mut self, event: &GroupEvent) {
         for node in self.members.clone() {
-            self.daemon(node).inbox.push_back(news.clone());
+            self.daemon(node).inbox.push_back(event.clone());
         }
     }
 
@@ -253,9 +253,9 @@ impl Simulation {
         let members = GroupMembers {
             place: self.next(),
             all: self.members.iter().copied().map(id).collect(),
-            joined: joined.map(life).into_iter().collect(),
+            joined: joined.map(incarnation).into_iter().collect(),
             left: left.map(id).into_iter().collect(),
-            feared: self.feared.iter().copied().map(life).collect(),
+            feared: self.feared.iter().copied().map(incarnation).collect(),
         };
         self.publish(&GroupEvent::Members(members));
     }
@@ -267,15 +267,15 @@ impl Simulation {
         let file = match self.nodes[node].file.as_deref().map(base::stored::from_bytes::<PersistedLedger>) {
             None => LedgerFile::Missing,
             Some(Err(_)) => LedgerFile::Damaged,
-            Some(Ok(mut kept)) => {
-                kept.check().unwrap();
-                if self.mutation == Some(Mutation::FileNamesNobodyElse) {
-                    kept.ledger_holders = [id(node)].into();
+            Some(Ok(mut ledger)) => {
+                ledger.check().unwrap();
+                if self.mutation == Some(Mutation::FileListsNoOtherHolders) {
+                    ledger.ledger_holders = [id(node)].into();
                 }
-                LedgerFile::Whole(kept)
+                LedgerFile::Whole(ledger)
             }
         };
-        let (events, may_act, inbox, outbox) = <(EventQueue, _, _, _)>::default();
+        let (events, has_lease, inbox, outbox) = <(EventQueue, _, _, _)>::default();
         let to = Arc::clone(&events);
         if self.mutation == Some(Mutation::FencesLostAtRestart) {
             self.nodes[node].fences = None;
@@ -288,7 +288,7 @@ impl Simulation {
         self.nodes[node].daemon = Some(SimulatedDaemon {
             machine,
             events,
-            may_act,
+            has_lease,
             inbox,
             outbox,
             storing,
@@ -305,15 +305,15 @@ impl Simulation {
             self.daemon(node).is_outside = true;
             self.feared.insert(node);
             self.apply_membership(None, Some(node));
-            if self.mutation == Some(Mutation::HarmlessBeforeFenced) {
-                self.publish(&GroupEvent::Harmless(life(node)));
+            if self.mutation == Some(Mutation::FenceReportedEarly) {
+                self.publish(&GroupEvent::Harmless(incarnation(node)));
             }
         }
     }
 
     /// Expires a node's lease. A member later renews its lease.
     pub fn suspend(&mut self, node: usize) {
-        self.nodes[node].daemon.iter().for_each(|daemon| daemon.may_act.store(false, Ordering::Relaxed));
+        self.nodes[node].daemon.iter().for_each(|daemon| daemon.has_lease.store(false, Ordering::Relaxed));
     }
 
     pub fn fence(&mut self, node: usize) {
@@ -325,15 +325,15 @@ impl Simulation {
                 (task.io, task.next) =
                     (None, Some(TaskInput::Io { result, bufs: Bufs::new(), extents: Vec::new() }));
             }
-            self.publish(&GroupEvent::Harmless(life(node)));
+            self.publish(&GroupEvent::Harmless(incarnation(node)));
         }
     }
 
     pub fn crash(&mut self, node: usize) {
         self.lose(node);
         let Some(daemon) = self.nodes[node].daemon.take() else { return };
-        if let Some(kept) = daemon.storing.filter(|_| self.random.one_in(2)) {
-            self.nodes[node].file = Some(base::stored::to_bytes(&kept).unwrap());
+        if let Some(ledger) = daemon.storing.filter(|_| self.random.one_in(2)) {
+            self.nodes[node].file = Some(base::stored::to_bytes(&ledger).unwrap());
         }
         self.seen.extend(daemon.lun.iter().flat_map(|lun| &lun.tasks).map(|task| Observation::Gone(task.id)));
     }
@@ -366,14 +366,14 @@ impl Simulation {
         let unit = LogicalUnit::new(LuConfig::default(), geometry, Features::default());
         let (is_served, told, sessions, tasks, after) =
             <(Arc<AtomicBool>, Arc<Mutex<_>>, _, _, _)>::default();
-        let (events, may_act) = (Arc::clone(&daemon.events), Arc::clone(&daemon.may_act));
+        let (events, has_lease) = (Arc::clone(&daemon.events), Arc::clone(&daemon.has_lease));
         let clock = Arc::clone(&self.clock);
         unit.tie(
             Box::new(SimulatedLink {
                 seat,
                 events,
                 is_served: Arc::clone(&is_served),
-                may_act,
+                has_lease,
                 clock,
                 mutation,
             }),
@@ -445,8 +445,8 @@ impl Simulation {
                 Some(LedgerEvent::Enforced)
             }
             3 if !is_stuck => {
-                let Some(kept) = daemon.storing.take() else { return false };
-                self.nodes[node].file = Some(base::stored::to_bytes(&kept).unwrap());
+                let Some(ledger) = daemon.storing.take() else { return false };
+                self.nodes[node].file = Some(base::stored::to_bytes(&ledger).unwrap());
                 if self.mutation == Some(Mutation::StoredBeforeDurable) {
                     return true;
                 }
@@ -469,7 +469,7 @@ impl Simulation {
         };
         self.daemon(node).machine.handle(event);
         while let Some(output) = self.daemon(node).machine.poll() {
-            self.carry_out(node, output);
+            self.run_action(node, output);
         }
         true
     }
@@ -483,14 +483,14 @@ impl Simulation {
         } else if !std::mem::replace(&mut daemon.has_joined, true) {
             self.members.insert(node);
             self.apply_membership(Some(node), None);
-            self.daemon(node).inbox.push_back(GroupEvent::Active { life: life(node), epoch });
+            self.daemon(node).inbox.push_back(GroupEvent::Active { life: incarnation(node), epoch });
         } else {
-            return is_member && !daemon.may_act.swap(true, Ordering::Relaxed);
+            return is_member && !daemon.has_lease.swap(true, Ordering::Relaxed);
         }
         true
     }
 
-    fn carry_out(&mut self, node: usize, output: LedgerAction) {
+    fn run_action(&mut self, node: usize, output: LedgerAction) {
         let mutation = self.mutation;
         let daemon = self.daemon(node);
         let (seat, then) = match output {
@@ -498,8 +498,8 @@ impl Simulation {
                 assert!(bytes.len() <= MESSAGE_BYTES_MAX);
                 return daemon.outbox.push_back(bytes);
             }
-            LedgerAction::Store(kept) => {
-                daemon.storing = Some(kept);
+            LedgerAction::Store(ledger) => {
+                daemon.storing = Some(ledger);
                 if mutation == Some(Mutation::StoredBeforeDurable) {
                     self.post(node, LedgerEvent::Stored);
                 }
@@ -511,7 +511,7 @@ impl Simulation {
                 self.suspend(node);
                 if self.members.remove(&node) {
                     self.apply_membership(None, Some(node));
-                    self.publish(&GroupEvent::Harmless(life(node)));
+                    self.publish(&GroupEvent::Harmless(incarnation(node)));
                 }
                 return;
             }
@@ -540,8 +540,8 @@ impl Simulation {
         };
         let gone = lun.tasks.extract_if(.., |task| task.is_aborted && task.io.is_none());
         let gone: Vec<Observation> = gone.map(|task| Observation::Gone(task.id)).collect();
-        let checks_passed_at = !lun.tasks.iter().any(|task| task.is_aborted);
-        let after = if checks_passed_at { std::mem::take(&mut lun.after) } else { Vec::new() };
+        let is_drained = !lun.tasks.iter().any(|task| task.is_aborted);
+        let after = if is_drained { std::mem::take(&mut lun.after) } else { Vec::new() };
         let (any, seat, unit) = (!gone.is_empty() || !after.is_empty(), lun.seat, Arc::clone(&lun.unit));
         self.seen.extend(gone);
         for after in after {
@@ -624,7 +624,7 @@ impl Simulation {
                     data,
                 });
             }
-            other => panic!("a unit of a cluster asks its engine for {other:?}"),
+            other => panic!("unexpected task step for a clustered LUN: {other:?}"),
         }
         true
     }
@@ -646,7 +646,7 @@ impl Simulation {
     }
 
     pub fn settle(&mut self) {
-        assert!((0..1_000_000).any(|_| !self.advance()), "it never comes to rest");
+        assert!((0..1_000_000).any(|_| !self.advance()), "the simulation never becomes idle");
     }
 }
 
@@ -668,13 +668,13 @@ impl SimulatedLun {
         }
     }
 
-    /// LOGICAL UNIT RESET; gives what is set at its end.
+    /// Starts a LOGICAL UNIT RESET, and returns the slot that receives the cluster's verdict.
     pub fn reset(&mut self) -> Arc<Mutex<Option<ClusterVerdict>>> {
         let verdict = Arc::new(Mutex::new(None));
         let to = Arc::clone(&verdict);
         self.unit.reset(ResetKind::LogicalUnit);
         self.abort(&AbortScope::All);
-        self.unit.ask(ClusterRequest::Reset(Box::new(move |said| *to.lock().unwrap() = Some(said))));
+        self.unit.ask(ClusterRequest::Reset(Box::new(move |result| *to.lock().unwrap() = Some(result))));
         verdict
     }
 }

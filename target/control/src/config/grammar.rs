@@ -197,10 +197,10 @@ mod tests {
             assert_eq!(statement(line), read, "{line}");
         }
         for (line, expected) in [
-            ("</target", "</target has no > at its end; the end of a block is like </target>"),
-            ("<target a> x", "<target a> x has no > at its end; a block begins as in"),
-            ("< >", "a block has a kind"),
-            ("x = <<EOF", "x: values of several lines"),
+            ("</target", "missing > at the end of </target: expected a closing tag such as </target>"),
+            ("<target a> x", "missing > at the end of <target a> x: expected an opening tag"),
+            ("< >", "missing block type"),
+            ("x = <<EOF", "x: multi-line values"),
         ] {
             assert!(statement(line).unwrap_err().to_string().starts_with(expected), "{line}");
         }

@@ -57,7 +57,7 @@ include /d/none*.conf
     \"\"
 </target>",
     );
-    assert_eq!(e, "/c:9: \"\" has no value");
+    assert_eq!(e, "/c:9: missing value for \"\"");
     let conf = read(
         "incomingdiscoveryuser \"u p\\#w\"\n<target \"iqn.a\">\nvendor_id \"My Vendor\"\n backing-store=/x /* c */\n</target>\n<target iqn.b/>",
     )
@@ -146,85 +146,96 @@ fn include_loads_globs_and_directories_once() {
     ]);
     let loaded = load(Path::new("/etc/tgt/targets.conf"), &files).unwrap();
     assert_eq!(loaded.conf.targets.keys().collect::<Vec<_>>(), ["iqn.a", "iqn.b", "iqn.c"]);
-    assert_eq!(loaded.conf.targets["iqn.a"].stores.len(), 2, "blocks of one name are one");
+    assert_eq!(loaded.conf.targets["iqn.a"].stores.len(), 2, "blocks with the same name must be merged");
     assert!(loaded.conf.ignore_errors);
     assert_eq!(loaded.warnings.len(), 1, "{:?}", loaded.warnings);
 }
 
 #[test]
 fn errors_report_location_and_expected_value() {
-    for (text, wanted) in [
-        ("zork 1", "/c:1: zork is no option here"),
-        ("defaultdriver iscsi", "/c:1: defaultdriver is no option here; is it default-driver?"),
+    for (text, expected) in [
+        ("zork 1", "/c:1: unknown or misplaced option zork"),
+        (
+            "defaultdriver iscsi",
+            "/c:1: unknown or misplaced option defaultdriver; did you mean default-driver?",
+        ),
         ("default-driver iser", "/c:1: default-driver iser: the only driver is iscsi"),
-        ("default-driver", "/c:1: default-driver has no value"),
-        ("ignore-errors maybe", "/c:1: ignore-errors is yes or no"),
-        ("control-port x", "/c:1: control-port x: a number"),
+        ("default-driver", "/c:1: missing value for default-driver"),
+        ("ignore-errors maybe", "/c:1: ignore-errors must be yes or no"),
+        ("control-port x", "/c:1: control-port x: expected a number"),
         ("\n\ninclude /nosuch", "/c:3: include /nosuch: "),
         ("include /c", ""),
-        ("<target a_b>\n</target>", "/c:1: target \"a_b\": '_' in a target name"),
-        ("<target iqn.a>", "/c:1: <target iqn.a> has no end; </target> ends it"),
-        ("</target>", "/c:1: </target> ends a block, but none is open"),
-        ("<target iqn.a>\n</zork>", "/c:2: </zork> where <target iqn.a> of /c:1 is open"),
-        ("<target iqn.a\n", "/c:1: <target iqn.a has no > at its end; a block begins as in"),
+        ("<target a_b>\n</target>", "/c:1: target \"a_b\": invalid character '_' in the target name"),
+        ("<target iqn.a>", "/c:1: unterminated block <target iqn.a>: missing </target>"),
+        ("</target>", "/c:1: </target> without a matching opening tag"),
+        ("<target iqn.a>\n</zork>", "/c:2: </zork> does not match the open block <target iqn.a> at /c:1"),
+        ("<target iqn.a\n", "/c:1: missing > at the end of <target iqn.a: expected an opening tag"),
         (
             "<target iqn.a>\n</target",
-            "/c:2: </target has no > at its end; the end of a block is like </target>",
+            "/c:2: missing > at the end of </target: expected a closing tag such as </target>",
         ),
-        ("initiator-address ALL", "/c:1: initiator-address stands in a target"),
-        ("<zork a>\n</zork>", "/c:1: <zork> does not stand here"),
-        ("/* x", "/c:1: this comment has no end"),
-        ("x <<EOF", "/c:1: x: values of several lines"),
-        ("incomingdiscoveryuser a", "/c:1: a has no password; 'user password' is right"),
-        ("incomingdiscoveryuser a b c", "/c:1: incomingdiscoveryuser takes a user and a password"),
-        ("account a", "/c:1: account takes a user and a password"),
-        ("iSNS Maybe", "/c:1: iSNS is On or Off"),
+        ("initiator-address ALL", "/c:1: initiator-address is only allowed in a target"),
+        ("<zork a>\n</zork>", "/c:1: <zork> is not allowed at the top level"),
+        ("/* x", "/c:1: unterminated comment"),
+        ("x <<EOF", "/c:1: x: multi-line values"),
+        ("incomingdiscoveryuser a", "/c:1: missing password for a: expected 'user password'"),
+        ("incomingdiscoveryuser a b c", "/c:1: incomingdiscoveryuser requires a user name and a password"),
+        ("account a", "/c:1: account requires a user name and a password"),
+        ("iSNS Maybe", "/c:1: iSNS must be On or Off"),
     ] {
         match read(text).map(|conf| conf.refused.into_values().next()) {
-            Err(e) => assert!(e.starts_with(wanted) && !wanted.is_empty(), "{text}: {e}"),
-            Ok(Some(e)) => assert!(e.to_string().starts_with(wanted) && !wanted.is_empty(), "{text}: {e}"),
-            Ok(None) => assert!(wanted.is_empty(), "{text}"),
+            Err(e) => assert!(e.starts_with(expected) && !expected.is_empty(), "{text}: {e}"),
+            Ok(Some(e)) => {
+                assert!(e.to_string().starts_with(expected) && !expected.is_empty(), "{text}: {e}")
+            }
+            Ok(None) => assert!(expected.is_empty(), "{text}"),
         }
     }
-    for (text, wanted) in [
-        ("zork 1", "zork is no option here"),
-        ("scsi-id 1", "scsi-id is no option here; is it scsi_id?"),
-        ("MaxBurstLength 5", "MaxBurstLength=5: no such parameter, or out of its range"),
-        ("state zork", "state zork; there are ready and offline"),
-        ("state ready\nstate ready", "state stands at /c:2 already"),
-        ("controller_tid 0", "controller_tid is above 0"),
-        ("lun 0", "lun is from 1 to 16383"),
-        ("bs-type sheepdog", "bs-type sheepdog: bstype sheepdog does not exist here"),
-        ("device-type tape", "device-type tape does not exist here"),
-        ("block-size 1000", "block-size 1000: block size 1000; a power of two"),
+    for (text, expected) in [
+        ("zork 1", "unknown or misplaced option zork"),
+        ("scsi-id 1", "unknown or misplaced option scsi-id; did you mean scsi_id?"),
+        ("MaxBurstLength 5", "MaxBurstLength=5: unknown parameter, or value out of range"),
+        ("state zork", "invalid state zork: expected ready or offline"),
+        ("state ready\nstate ready", "state is already set at /c:2"),
+        ("controller_tid 0", "controller_tid must be greater than 0"),
+        ("lun 0", "lun must be from 1 to 16383"),
+        ("bs-type sheepdog", "bs-type sheepdog: unsupported bstype sheepdog"),
+        ("device-type tape", "unsupported device-type tape"),
+        ("block-size 1000", "block-size 1000: invalid block size 1000: expected a power of two"),
         ("mode_page 8:0", "mode_page 8:0: "),
-        ("create lots", "create lots: a size as in 512M"),
-        ("create 99999999999T", "create 99999999999T: a size"),
-        ("online maybe", "online maybe: online is 1 or 0"),
-        ("removable", "removable has no value"),
-        ("write-cache maybe", "write-cache maybe: write-cache is on or off"),
-        ("backing-store /a\nbacking-store /a", "/a stands at /c:2 already"),
-        ("backing-store /a\nbacking-store /b\nlun 3", "LUN 3 is that of the unit at /c:2"),
-        ("backing-store /a,b", "a path with a comma"),
-        ("<backing-store /a>\nzork 1\n</backing-store>", "zork is no option here"),
-        ("initiator-address none\ninitiator-name x", "initiator-address none goes with no other"),
-        ("initiator-name x\ninitiator-name x", "initiator-name x is there twice"),
+        ("create lots", "create lots: expected a size such as 512M"),
+        ("create 99999999999T", "create 99999999999T: expected a size"),
+        ("online maybe", "online maybe: expected 1 or 0"),
+        ("removable", "missing value for removable"),
+        ("write-cache maybe", "write-cache maybe: expected on or off"),
+        ("backing-store /a\nbacking-store /a", "/a is already listed at /c:2"),
+        (
+            "backing-store /a\nbacking-store /b\nlun 3",
+            "LUN 3 is already assigned to the backing store at /c:2",
+        ),
+        ("backing-store /a,b", "a path that contains a comma"),
+        ("<backing-store /a>\nzork 1\n</backing-store>", "unknown or misplaced option zork"),
+        (
+            "initiator-address none\ninitiator-name x",
+            "initiator-address none cannot be combined with another",
+        ),
+        ("initiator-name x\ninitiator-name x", "duplicate initiator-name x"),
         ("driver iser", "driver iser: the only driver"),
-        ("bs-type null\nbacking-store /a\nbsoflags sync", "bstype null takes no bsoflags"),
+        ("bs-type null\nbacking-store /a\nbsoflags sync", "bstype null does not support bsoflags"),
     ] {
         let e = error(&format!("<target iqn.a>\n{text}\n</target>"));
         let (_, message) = e.split_once(": ").unwrap();
-        assert!(message.starts_with(wanted), "{text}: {e}");
+        assert!(message.starts_with(expected), "{text}: {e}");
     }
     let e = error("<target iqn.a>\ncontroller_tid 3\n</target>\n<target iqn.b>\ncontroller_tid 3\n</target>");
-    assert_eq!(e, "/c:4: controller_tid is that of iqn.a (/c:1)");
+    assert_eq!(e, "/c:4: controller_tid is already used by iqn.a (/c:1)");
 }
 
 #[test]
 fn every_directive_is_accepted_and_documented() {
     let page = include_str!("../../../../docs/reference/targets-conf.md");
-    let listed = |place: &str| -> BTreeSet<&str> {
-        let row = page.lines().find(|line| line.starts_with(&format!("| {place} |"))).expect(place);
+    let listed = |scope: &str| -> BTreeSet<&str> {
+        let row = page.lines().find(|line| line.starts_with(&format!("| {scope} |"))).expect(scope);
         row.split('`').skip(1).step_by(2).collect()
     };
     let target: BTreeSet<_> = TARGET_OPTIONS.into_iter().chain(crate::target_parameters()).collect();
@@ -232,15 +243,15 @@ fn every_directive_is_accepted_and_documented() {
     assert_eq!(listed("outside of targets"), BTreeSet::from(GLOBAL_OPTIONS));
     assert_eq!(listed("in a target"), target);
     assert_eq!(listed("in a unit"), unit);
-    let is_taken = |text: String| {
-        let said = read(&text).map_or_else(|e| e, |conf| format!("{:?}", conf.refused));
-        !said.contains("no option") && !said.contains("=x: no such parameter of a unit")
+    let is_recognized = |text: String| {
+        let errors = read(&text).map_or_else(|e| e, |conf| format!("{:?}", conf.refused));
+        !errors.contains("unknown or misplaced option") && !errors.contains("=x: unknown LUN parameter")
     };
     for name in GLOBAL_OPTIONS {
-        assert!(is_taken(format!("{name} x")), "{name}");
+        assert!(is_recognized(format!("{name} x")), "{name}");
     }
     for name in target.union(&unit) {
-        assert!(is_taken(format!("<target iqn.a>\n{name} x\n</target>")), "{name}");
+        assert!(is_recognized(format!("<target iqn.a>\n{name} x\n</target>")), "{name}");
     }
 }
 
@@ -352,7 +363,7 @@ fn invalid_utf8_is_allowed_only_in_comments() {
     };
     assert_eq!(read(b"# f\xfcr alle\r<target iqn.a>\r</target>\r"), Ok(1));
     let e = read(b"<target iqn.a>\nincominguser b\xfcro secretsecret12\n</target>").unwrap_err();
-    assert!(e.starts_with("/c:2: has letters that are no UTF-8"), "{e}");
+    assert!(e.starts_with("/c:2: the line is not valid UTF-8"), "{e}");
 }
 
 #[test]

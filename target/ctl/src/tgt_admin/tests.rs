@@ -18,15 +18,15 @@ struct TestDaemonState {
 
 /// A daemon without an engine, in its own root directory.
 struct TestDaemon {
-    folder: world::TestDir,
+    test_dir: world::TestDir,
     state: Arc<Mutex<TestDaemonState>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl TestDaemon {
     fn new() -> Self {
-        let folder = world::TestDir::new();
-        let root = folder.root().clone();
+        let test_dir = world::TestDir::new();
+        let root = test_dir.root().clone();
         let socket = MgmtSocket::bind(&path(&root, None, 0)).unwrap();
         let mut state = TestDaemonState {
             control: ControlState::new([9; 16]),
@@ -52,7 +52,7 @@ impl TestDaemon {
             };
             while !socket.serve_one(&mut apply).unwrap() {}
         });
-        let daemon = TestDaemon { folder, state, thread: Some(thread) };
+        let daemon = TestDaemon { test_dir, state, thread: Some(thread) };
         for name in ["a", "b", "c"] {
             std::fs::write(daemon.file(name), "x").unwrap();
         }
@@ -60,7 +60,7 @@ impl TestDaemon {
     }
 
     fn file(&self, name: &str) -> String {
-        self.folder.dir().join(name).display().to_string()
+        self.test_dir.dir().join(name).display().to_string()
     }
 
     fn admin(&self, line: &str) -> (i32, String, String) {
@@ -71,7 +71,7 @@ impl TestDaemon {
     fn admin_for(&self, line: &str, main_pid: Option<u32>) -> (i32, String, String) {
         let mut args = vec!["tgt-admin".to_owned()];
         args.extend(line.split_whitespace().map(str::to_owned));
-        Terminal::capture(self.folder.root(), "", |t| {
+        Terminal::capture(self.test_dir.root(), "", |t| {
             t.variables.extend(main_pid.map(|pid| ("MAINPID".to_owned(), pid.to_string())));
             run(&args, t)
         })
@@ -79,7 +79,8 @@ impl TestDaemon {
 
     /// Writes targets.conf; `@` stands for the directory with the files.
     fn conf(&self, text: &str) {
-        self.folder.put("etc/tgt/targets.conf", text.replace('@', &self.folder.dir().display().to_string()));
+        self.test_dir
+            .put("etc/tgt/targets.conf", text.replace('@', &self.test_dir.dir().display().to_string()));
     }
 
     fn apply(&self, text: &str, line: &str) {
@@ -95,13 +96,13 @@ impl TestDaemon {
     /// Returns the modifying requests since the last call.
     fn changes(&self) -> Vec<(Option<Mode>, Option<Op>, String)> {
         let log = std::mem::take(&mut self.state.lock().unwrap().log);
-        let asked = |r: &MgmtRequest| matches!(Op::from_wire(r.op), Some(Op::Show | Op::Plinth));
+        let is_query = |r: &MgmtRequest| matches!(Op::from_wire(r.op), Some(Op::Show | Op::Plinth));
         let short = |r: MgmtRequest| (Mode::from_wire(r.mode), Op::from_wire(r.op), r.payload);
-        log.into_iter().filter(|r| !asked(r)).map(short).collect()
+        log.into_iter().filter(|r| !is_query(r)).map(short).collect()
     }
 
     fn tgtadm(&self, mode: Mode, op: Op, tid: i32, lun: u64, payload: &str) {
-        let link = SocketClient { socket: path(self.folder.root(), None, 0) };
+        let link = SocketClient { socket: path(self.test_dir.root(), None, 0) };
         let r = MgmtRequest { tid, lun, payload: payload.into(), ..MgmtRequest::new(mode, op) };
         assert!(matches!(link.ask(&r), Ok(ClientReply::Text(_))), "{payload}");
     }
@@ -131,7 +132,7 @@ impl TestDaemon {
 
 impl Drop for TestDaemon {
     fn drop(&mut self) {
-        let link = SocketClient { socket: path(self.folder.root(), None, 0) };
+        let link = SocketClient { socket: path(self.test_dir.root(), None, 0) };
         let end = MgmtRequest { payload: "end".into(), ..MgmtRequest::new(Mode::Target, Op::Show) };
         let _ = link.ask(&end);
         if let Some(thread) = self.thread.take() {
@@ -185,7 +186,7 @@ fn execute_creates_targets_with_stock_tgt_admin_numbering() {
     assert_eq!(saved.discovery.incoming, ["disc"]);
     d.changes();
     d.apply(FULL_CONFIG, "-e");
-    assert_eq!(d.changes(), [], "the second time there is nothing to do");
+    assert_eq!(d.changes(), [], "a second run must change nothing");
 }
 
 #[test]
@@ -205,7 +206,7 @@ fn pretend_prints_stock_commands_and_changes_nothing() {
     d.conf(FULL_CONFIG);
     let (code, out, err) = d.admin("-e -p");
     assert_eq!((code, err.as_str()), (0, ""));
-    let wanted = [
+    let expected = [
         "tgtadm -C 0 --mode account --op new --user=disc --password=dpass".to_owned(),
         "tgtadm -C 0 --mode account --op bind --user=disc ".to_owned(),
         "# default-driver not defined, defaulting to iscsi.\n".to_owned(),
@@ -223,7 +224,7 @@ fn pretend_prints_stock_commands_and_changes_nothing() {
         "tgtadm -C 0 --lld iscsi --op bind --mode target --tid 5 -I ALL".to_owned(),
         "# Adding target: iqn.z".to_owned(),
     ];
-    assert!(out.starts_with(&(wanted.join("\n") + "\n")), "{out}");
+    assert!(out.starts_with(&(expected.join("\n") + "\n")), "{out}");
     assert!(d.changes().is_empty() && d.saved().targets.is_empty());
 }
 
@@ -241,7 +242,7 @@ fn update_applies_only_differences() {
         d.conf(&FULL_CONFIG.replace(from, to));
         let (code, out, err) = d.admin("--update ALL");
         assert_eq!((code, out.as_str()), (0, ""), "{err}");
-        assert!(err.is_empty() || err.contains("its session goes on"), "{err}");
+        assert!(err.is_empty() || err.contains("its session stays open"), "{err}");
         let steps: Vec<_> = d.changes().into_iter().map(|(_, op, payload)| (op.unwrap(), payload)).collect();
         assert_ne!(d.saved(), before);
         d.conf(FULL_CONFIG);
@@ -306,11 +307,12 @@ fn initiator_removed_from_config_keeps_session_until_force() {
     d.session(6);
     d.conf(&FULL_CONFIG.replace("10.0.0.0/8", "11.0.0.0/8"));
     let (code, _, err) = d.admin("--update ALL");
-    let says = "tgt-admin: iqn.i at 10.0.0.1 may not log in to iqn.z as it did: its session goes on";
-    assert!(code == 0 && err.starts_with(says), "{err}");
+    let warning =
+        "tgt-admin: the login of iqn.i at 10.0.0.1 to iqn.z is no longer permitted: its session stays open";
+    assert!(code == 0 && err.starts_with(warning), "{err}");
     let sessions = || d.state.lock().unwrap().backend.sessions.get(&6).map_or(0, Vec::len);
     assert_eq!((d.admin("--update iqn.a --force").2.as_str(), sessions()), ("", 1));
-    assert!(d.admin("--update ALL --force").2.contains("its session was ended"));
+    assert!(d.admin("--update ALL --force").2.contains("its session was closed"));
     assert_eq!(sessions(), 0);
 }
 
@@ -323,23 +325,23 @@ fn failure_is_reported_and_affects_only_its_target() {
     let open = std::fs::File::open(d.file("c")).unwrap();
     let mut holder = std::process::Command::new("sleep").arg("60").stdin(open).spawn().unwrap();
     let other = "<target iqn.other>\nbacking-store @/a\nallow-in-use yes\n</target>\n";
-    for (text, why) in [
+    for (text, cause) in [
         (FULL_CONFIG.replace("backing-store @/b", "backing-store @/nosuch"), "No such file"),
         (
             FULL_CONFIG.replace("backing-store @/b", "backing-store @/b\n backing-store @/a2"),
             "a2: No such file",
         ),
-        (FULL_CONFIG.replace("outgoinguser u2 p2", "outgoinguser u1 p2"), "u1 has another password at"),
+        (FULL_CONFIG.replace("outgoinguser u2 p2", "outgoinguser u1 p2"), "u1 has a different password at"),
         (FULL_CONFIG.to_owned() + "<target iqn.n>\nbacking-store @/c\n</target>\n", "is used by"),
         // An error that only the daemon detects.
         (FULL_CONFIG.replace("backing-store @/a\n", "backing-store /dev/missing\n"), "/dev/missing"),
     ] {
         d.conf(&(text + other));
         let (code, _, err) = d.admin("--update ALL");
-        assert!(code != 0 && err.contains(why), "{why}: {code} {err}");
-        assert_eq!(d.names(), ["iqn.a", "iqn.z", "iqn.other"], "{why}");
-        assert_eq!(d.saved().targets[..2], before.targets[..], "{why}");
-        assert_eq!(d.admin("--update ALL --ignore-errors").0, 0, "{why}");
+        assert!(code != 0 && err.contains(cause), "{cause}: {code} {err}");
+        assert_eq!(d.names(), ["iqn.a", "iqn.z", "iqn.other"], "{cause}");
+        assert_eq!(d.saved().targets[..2], before.targets[..], "{cause}");
+        assert_eq!(d.admin("--update ALL --ignore-errors").0, 0, "{cause}");
         d.apply(FULL_CONFIG, "--update ALL");
         assert_eq!(d.saved().targets, before.targets);
     }
@@ -353,7 +355,7 @@ fn failure_is_reported_and_affects_only_its_target() {
     // An invalid line outside any target may affect all targets.
     d.conf(&("zork 1\n".to_owned() + FULL_CONFIG));
     d.changes();
-    assert!(d.admin("--update ALL").2.contains("zork is no option here"));
+    assert!(d.admin("--update ALL").2.contains("unknown or misplaced option zork"));
     assert_eq!(d.changes(), []);
 }
 
@@ -372,7 +374,7 @@ fn execute_creates_valid_targets_and_reports_invalid_ones() {
     assert_eq!(d.admin_for("-e", Some(me + 1)).0, 22);
     assert_eq!(d.admin("--delete ALL").0, 0);
     d.conf(bad);
-    assert_eq!(d.admin_for("-e", Some(me)).0, 22, "there is nothing to lose");
+    assert_eq!(d.admin_for("-e", Some(me)).0, 22, "the error must not be masked if no target is running");
     d.conf(&("ignore-errors yes\n".to_owned() + bad));
     assert_eq!(d.admin("-e").0, 0);
 }
@@ -388,7 +390,10 @@ fn new_target_does_not_displace_target_with_same_tid() {
         d.conf(&format!("{text}<target iqn.new>\ncontroller_tid {tid}\nbacking-store @/b\n</target>"));
         for line in ["-e", "--update ALL", "--update iqn.new"] {
             let (code, _, err) = d.admin(line);
-            assert!(code == 1 && err.contains(&format!("is that of {owner}")), "{line}: {err}");
+            assert!(
+                code == 1 && err.contains(&format!("is already used by the running target {owner}")),
+                "{line}: {err}"
+            );
             assert_eq!(d.saved(), saved, "{line}");
         }
     }
@@ -456,16 +461,16 @@ fn concurrent_updates_all_take_effect() {
 #[test]
 fn concurrent_updates_keep_created_files() {
     let d = TestDaemon::new();
-    for turn in 0..10 {
-        let file = format!("{turn}.img");
+    for round in 0..10 {
+        let file = format!("{round}.img");
         let store = format!("<backing-store made/{file}>\ncreate 1M\n</backing-store>");
-        d.conf(&format!("<target iqn.{turn}>\n{store}\n</target>"));
+        d.conf(&format!("<target iqn.{round}>\n{store}\n</target>"));
         std::thread::scope(|scope| {
             let update = || assert_eq!(d.admin("--update ALL"), (0, String::new(), String::new()));
             (0..3).for_each(|_| drop(scope.spawn(update)));
         });
-        assert_eq!(d.names(), [format!("iqn.{turn}")]);
-        assert!(d.folder.dir().join("etc/tgt/made").join(file).exists(), "turn {turn}");
+        assert_eq!(d.names(), [format!("iqn.{round}")]);
+        assert!(d.test_dir.dir().join("etc/tgt/made").join(file).exists(), "round {round}");
     }
 }
 
@@ -517,13 +522,13 @@ fn dump_reproduces_the_same_state() {
     ask(Mode::Portal, Op::New, -1, 0, "portalOps portal=[::1]:99,");
     let (code, dump, err) = d.admin("--dump");
     assert_eq!((code, err.as_str()), (0, ""));
-    let same = d.folder.dir().join("dumped.conf");
+    let same = d.test_dir.dir().join("dumped.conf");
     std::fs::write(&same, &dump).unwrap();
     d.changes();
     assert_eq!(d.admin(&format!("--update ALL -c {}", same.display())).0, 0);
-    assert_eq!(d.changes(), [], "where it came from it changes nothing");
+    assert_eq!(d.changes(), [], "applying a dump to its own daemon must change nothing");
     let other = TestDaemon::new();
-    let file = other.folder.dir().join("dumped.conf");
+    let file = other.test_dir.dir().join("dumped.conf");
     std::fs::write(&file, &dump).unwrap();
     let (code, out, err) = other.admin(&format!("-e -c {}", file.display()));
     assert_eq!((code, out.as_str(), err.as_str()), (0, "", ""), "{dump}");
@@ -549,7 +554,7 @@ fn create_directive_creates_backing_file_only_once() {
     let d = TestDaemon::new();
     let text = "<target iqn.a>\n<backing-store made/disk.img>\ncreate 1M\n</backing-store>\n</target>";
     d.conf(text);
-    let made = d.folder.dir().join("etc/tgt/made/disk.img");
+    let made = d.test_dir.dir().join("etc/tgt/made/disk.img");
     let (code, out, _) = d.admin("-e -p");
     assert!(code == 0 && out.contains("disk.img") && !made.exists());
     d.apply(text, "-e");
@@ -586,8 +591,8 @@ fn offline_ready_and_delete_work_and_report_usage_errors() {
     assert!(d.saved().targets.is_empty());
     let (code, _, err) = d.admin("-e -c /nosuch");
     assert_eq!((code, err.as_str()), (2, "Config file /nosuch not found. Exiting...\n"));
-    let nobody = tempfile::tempdir().unwrap();
-    let root = base::Root::new(Path::new(nobody.path()));
+    let empty_root = tempfile::tempdir().unwrap();
+    let root = base::Root::new(Path::new(empty_root.path()));
     let (code, out, _) = Terminal::capture(&root, "", |t| run(&["tgt-admin".into(), "-s".into()], t));
     assert!(code == 107 && out.ends_with("exited with code: 107.\n"), "{out}");
 }
@@ -610,12 +615,12 @@ impl ControlPlane for DirectControlPlane {
 fn in_process_daemon_needs_no_socket() {
     let d = TestDaemon::new();
     d.conf(FULL_CONFIG);
-    let root = d.folder.root().clone();
+    let root = d.test_dir.root().clone();
     let direct = Box::new(DirectControlPlane(Arc::clone(&d.state), path(&root, None, 0)));
     let update = TgtAdminOptions::new(TgtAdminAction::Update("ALL".into()));
     let done = Terminal::capture(&root, "", |t| finish(update, root.join(CONF), Some(direct), t));
     assert_eq!(done, (0, String::new(), String::new()));
-    assert!(d.state.lock().unwrap().log.is_empty(), "nothing came by the socket");
+    assert!(d.state.lock().unwrap().log.is_empty(), "no request may use the socket");
     let made = d.saved();
     assert!(made.target("iqn.z").is_some());
     let (code, _, _) = d.admin("--update ALL");

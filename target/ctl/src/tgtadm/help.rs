@@ -143,11 +143,11 @@ mod tests {
     #[test]
     fn help_lists_plinth_specific_parameters() {
         let limits = "--params naa=<text>,initiators=<text>,iops_limit=<n>,bps_limit=<n>,write-cache=<on|off>
-\tits NAA id, in hexadecimal digits, who sees it: NAME[/LUN][/ro] ..., limit the unit (0: no limit), switch its write cache.
+\tset the LUN's NAA ID (hexadecimal), select its initiators (NAME[/LUN][/ro] ...), limit its I/O rate (0: no limit), enable or disable its write cache.
 --root";
         assert!(text().contains(limits));
         let with_one_more = "--params naa=<text>,initiators=<text>,iops_limit=<n>,bps_limit=<n>,one_more=<n>,write-cache=<on|off>
-\tits NAA id, in hexadecimal digits, who sees it: NAME[/LUN][/ro] ..., limit the unit (0: no limit), add one, switch its write cache.
+\tset the LUN's NAA ID (hexadecimal), select its initiators (NAME[/LUN][/ro] ...), limit its I/O rate (0: no limit), add one, enable or disable its write cache.
 --root";
         assert!(ours(&table_with_one_more()).contains(with_one_more));
     }

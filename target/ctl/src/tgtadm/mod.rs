@@ -241,7 +241,7 @@ mod tests {
         assert_eq!(run("-m target -o new -t 1 -T iqn.a"), none());
         assert_eq!(run("-m target -o new -t 1 -T iqn.a").2, "tgtadm: this target already exists\n");
         let debug = run("-d -m target -o new -t 1 -T iqn.a").2;
-        assert_eq!(debug, "tgtadm: this target already exists\ntgtadm: tid 1 is taken\n");
+        assert_eq!(debug, "tgtadm: this target already exists\ntgtadm: tid 1 is already in use\n");
         for rule in [
             "-I 10.0.0.*",
             "-I 10.0.0.1/8",

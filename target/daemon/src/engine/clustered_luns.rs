@@ -163,7 +163,11 @@ mod tests {
             "cluster=a:shared=a",
             &format!("cluster={}", "x".repeat(65)),
         ] {
-            assert!(read(invalid).unwrap_err().detail.ends_with(" is right"), "{invalid}");
+            let detail = read(invalid).unwrap_err().detail;
+            assert!(
+                detail.starts_with("invalid bsopts") && detail.contains(": expected "),
+                "{invalid}: {detail}"
+            );
         }
     }
 }

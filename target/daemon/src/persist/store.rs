@@ -327,7 +327,7 @@ mod tests {
         let first = damaged.iter().position(|b| *b == b'{').unwrap();
         damaged[first + 20] ^= 1;
         fs::write(rig.changes(), &damaged).unwrap();
-        assert!(rig.found().unwrap_err().to_string().contains("tgtd.0.changes: its checksum is wrong"));
+        assert!(rig.found().unwrap_err().to_string().contains("tgtd.0.changes: checksum mismatch"));
         // A log that belongs to another state is ignored.
         fs::write(rig.changes(), [b"x", &whole[..]].concat()).unwrap();
         assert_eq!(names(rig.found()), (1, 1));

@@ -33,15 +33,15 @@ impl Client {
     pub fn login(
         at: SocketAddr,
         initiator: &str,
-        life: Option<&NodeIncarnation>,
+        incarnation: Option<&NodeIncarnation>,
     ) -> io::Result<Result<Client, LoginRejected>> {
         let mut client = Client::connect(at)?;
         let mut text = format!("InitiatorName={initiator}\0TargetName={TARGET}\0InitialR2T=Yes\0");
-        if let Some(life) = life {
-            text += &format!("{}={life}\0", base::INCARNATION_KEY);
+        if let Some(incarnation) = incarnation {
+            text += &format!("{}={incarnation}\0", base::INCARNATION_KEY);
         }
-        let asked = client.log_in((LoginStage::Operational, LoginStage::FullFeature), &text)?;
-        Ok(asked.map(|()| client))
+        let result = client.log_in((LoginStage::Operational, LoginStage::FullFeature), &text)?;
+        Ok(result.map(|()| client))
     }
 
     /// Connects without logging in.
@@ -74,12 +74,12 @@ impl Client {
         let mut bhs: Bhs = [0; BHS_LEN];
         login.encode(&mut bhs);
         self.send(&bhs, text.as_bytes())?;
-        let (ResponsePdu::Login(answer), data) = self.receive()? else { panic!("no login response") };
-        if answer.status != LoginStatus::Success {
-            return Ok(Err(LoginRejected(answer.status, String::from_utf8(data).unwrap())));
+        let (ResponsePdu::Login(response), data) = self.receive()? else { panic!("no login response") };
+        if response.status != LoginStatus::Success {
+            return Ok(Err(LoginRejected(response.status, String::from_utf8(data).unwrap())));
         }
-        assert_eq!(answer.transit, Some(to));
-        self.stat_sn = answer.sn.stat_sn.next();
+        assert_eq!(response.transit, Some(to));
+        self.stat_sn = response.sn.stat_sn.next();
         if to == LoginStage::FullFeature {
             // The first command of a session receives the power-on unit attention.
             self.start(&[0; 16], false, 0, &[])?;
@@ -111,12 +111,12 @@ impl Client {
     /// Keeps waiting for the response to [`Client::reset_unit`].
     pub fn is_reset(&mut self, limit: Duration) -> io::Result<bool> {
         self.stream.set_read_timeout(Some(limit))?;
-        let answer = self.receive();
+        let response = self.receive();
         self.stream.set_read_timeout(None)?;
-        match answer {
-            Ok((ResponsePdu::Tmf(answer), _)) => {
-                self.stat_sn = answer.sn.stat_sn.next();
-                assert_eq!(answer.response, TmfResponse::Complete);
+        match response {
+            Ok((ResponsePdu::Tmf(response), _)) => {
+                self.stat_sn = response.sn.stat_sn.next();
+                assert_eq!(response.response, TmfResponse::Complete);
                 Ok(true)
             }
             Ok(other) => panic!("{other:?}"),
@@ -219,7 +219,7 @@ impl Client {
     }
 
     /// TEST UNIT READY for LUN 1.
-    pub fn ask_ready(&mut self) -> io::Result<()> {
+    pub fn start_test_unit_ready(&mut self) -> io::Result<()> {
         self.start(&[0; 16], false, 0, &[])
     }
 
@@ -246,7 +246,7 @@ impl Client {
     }
 
     /// Starts a read.
-    pub fn ask_for(&mut self, block: u32, blocks: u32) -> io::Result<()> {
+    pub fn start_read(&mut self, block: u32, blocks: u32) -> io::Result<()> {
         self.start(&transfer(0x28, block, blocks), true, blocks * BLOCK, &[])
     }
 

@@ -15,7 +15,7 @@ const WRITE: [u8; 9] = [0x2a, 0, 0, 0, 0, 0, 0, 0, 1];
 const DATA: [u8; 512] = [7; 512];
 
 fn map(rig: &Rig, lun: u64, initiators: &str) {
-    rig.ask(1, (Mode::Device, Op::Update), lun, &format!("initiators={initiators}"));
+    rig.manage(1, (Mode::Device, Op::Update), lun, &format!("initiators={initiators}"));
 }
 
 fn is_blank(disk: &MemoryDevice) -> bool {
@@ -27,7 +27,7 @@ fn read_only_initiator_cannot_modify_data_or_restrict_others() {
     let (dir, disk) = (tempfile::tempdir().unwrap(), MemoryDevice::new(MIB, BLOCK));
     let rig = start(dir.path(), vec![("disk", Arc::new(disk.clone()))]);
     rig.configure("disk");
-    rig.ask(1, (Mode::Device, Op::Update), 1, "removable=1");
+    rig.manage(1, (Mode::Device, Op::Update), 1, "removable=1");
     map(&rig, 1, &format!("{WEB1} */ro"));
     let (mut writer, mut reader) = (log_in_to(&rig, TARGET, WEB1), log_in_to(&rig, TARGET, READER));
     // The Control mode page with SWP set.
@@ -54,7 +54,11 @@ fn read_only_initiator_cannot_modify_data_or_restrict_others() {
     for (cdb, data) in commands {
         assert_eq!(reader.refusal(cdb, data).unwrap(), PROTECTED, "{cdb:02x?}");
     }
-    assert_eq!(reader.refusal(&[0x1b, 0, 0, 0, 1], &[]).unwrap(), None, "it may start the unit");
+    assert_eq!(
+        reader.refusal(&[0x1b, 0, 0, 0, 1], &[]).unwrap(),
+        None,
+        "a read-only initiator may send START UNIT"
+    );
     assert!(reader.read(0).unwrap() == 0 && is_blank(&disk));
     assert_eq!(writer.refusal(&WRITE, &DATA).unwrap(), None);
     map(&rig, 1, &format!("{READER} */ro"));
@@ -75,8 +79,8 @@ fn xcopy_does_not_write_to_protected_hidden_or_unmapped_lun() {
         .write(0, &[7; 4096], true)
         .unwrap();
     rig.configure("source");
-    rig.ask(1, (Mode::Device, Op::New), 2, "path=disk");
-    rig.ask(1, (Mode::Device, Op::Update), 2, "scsi_id=second");
+    rig.manage(1, (Mode::Device, Op::New), 2, "path=disk");
+    rig.manage(1, (Mode::Device, Op::Update), 2, "scsi_id=second");
     let mut client = log_in_to(&rig, TARGET, WEB1);
     let copy = |client: &mut Client, initiators: &str| {
         map(&rig, 2, initiators);
@@ -93,7 +97,7 @@ fn xcopy_does_not_write_to_protected_hidden_or_unmapped_lun() {
     map(&rig, 2, READER);
     source.clear(stall);
     // The disk completes a stalled request when it receives the next one. The first of these commands receives a unit attention.
-    client.ask_ready().unwrap();
+    client.start_test_unit_ready().unwrap();
     client.write(64, 512, &DATA).unwrap();
     let ends = [(); 3].map(|()| client.ended().unwrap());
     assert!(ends.iter().filter(|status| **status == 0).count() == 1 && is_blank(&disk), "{ends:?}");
@@ -107,12 +111,12 @@ fn queued_writes_of_read_only_initiator_fail_after_lun_is_unmapped() {
     let (dir, disk) = (tempfile::tempdir().unwrap(), MemoryDevice::new(MIB, BLOCK));
     let rig = start(dir.path(), vec![("disk", Arc::new(disk.clone()))]);
     rig.configure("disk");
-    rig.ask(1, (Mode::Device, Op::Update), 1, "iops_limit=2");
+    rig.manage(1, (Mode::Device, Op::Update), 1, "iops_limit=2");
     map(&rig, 1, "*/ro");
     let mut reader = log_in_to(&rig, TARGET, READER);
     (0..5).for_each(|n| reader.write(n, 512, &DATA).unwrap());
     // The rate limit does not delay this command, so its reply shows that the writes have arrived.
-    reader.ask_ready().unwrap();
+    reader.start_test_unit_ready().unwrap();
     let before = (0..).take_while(|_| reader.ended().unwrap() != 0).count();
     map(&rig, 1, "none");
     let ends: Vec<u8> = (before..5).map(|_| reader.ended().unwrap()).collect();
@@ -127,10 +131,10 @@ fn removed_portal_rejects_logins_and_force_closes_its_sessions() {
     rig.configure("disk");
     let mut client = log_in_to(&rig, TARGET, WEB1);
     let excluded = |payload: String| {
-        let change = Ask { tid: 1, payload, ..Ask::new(Mode::Target, Op::Update) };
+        let change = MgmtRequest { tid: 1, payload, ..MgmtRequest::new(Mode::Target, Op::Update) };
         let batch = Batch { seen: u64::MAX, force: true, groups: vec![vec![change]], listed: vec![] };
-        let answer = mgmt_socket::call(rig.daemon.socket_path(), &batch.request().unwrap()).unwrap();
-        let ClientReply::Text(text) = answer else { panic!("{answer:?}") };
+        let reply = mgmt_socket::call(rig.daemon.socket_path(), &batch.request().unwrap()).unwrap();
+        let ClientReply::Text(text) = reply else { panic!("{reply:?}") };
         let done: BatchResult = serde_json::from_str(&text).unwrap();
         assert_eq!(done.failed, [None]);
         done.excluded.len()

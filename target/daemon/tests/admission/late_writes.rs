@@ -21,7 +21,7 @@ fn stalled_write_does_not_land_after_a_write_from_another_session() {
     assert_eq!(survivor.ended().unwrap(), 0);
     disk.clear(stall);
     // The disk completes a request on the thread that submitted it.
-    fenced.ask_for(200, 1).unwrap();
+    fenced.start_read(200, 1).unwrap();
     assert_eq!([fenced.ended().unwrap(), fenced.ended().unwrap(), survivor.ended().unwrap()], [0; 3]);
     let mut found = [0; 1024];
     disk.visible(0, &mut found);
@@ -35,7 +35,7 @@ fn delayed_writes_of_an_idle_initiator_complete_in_order() {
     let disk = MemoryDevice::new(MIB, BLOCK);
     let rig = start(dir.path(), vec![("disk", Arc::new(disk.clone()))]);
     rig.configure("disk");
-    rig.ask(1, (Mode::Device, Op::Update), 1, "iops_limit=1");
+    rig.manage(1, (Mode::Device, Op::Update), 1, "iops_limit=1");
     let _other = log_in_to(&rig, TARGET, &format!("{WEB1}.other"));
     let mut client = log_in_to(&rig, TARGET, WEB1);
     (1..=3).for_each(|n| client.write(0, 512, &[n; 512]).unwrap());

@@ -32,18 +32,18 @@ fn reset_waits_for_writes_received_through_another_target() {
     let rig = start(dir.path(), vec![("sticky", Arc::new(InlineProgressDevice(disk.clone())))]);
     for (tid, name) in [(1, TARGET), (2, OTHER)] {
         rig.target(tid, name, "sticky");
-        rig.ask(tid, (Mode::Device, Op::Update), 1, "scsi_id=one,scsi_sn=one");
+        rig.manage(tid, (Mode::Device, Op::Update), 1, "scsi_id=one,scsi_sn=one");
     }
     let (mut first, mut second) = (log_in_to(&rig, TARGET, WEB1), log_in_to(&rig, OTHER, WEB1));
     let stall = disk.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall));
     first.write(0, 4096, &[7; 4096]).unwrap();
     wait_for("a stalled request", || !disk.held().is_empty());
-    assert!(!second.reset_unit(Duration::from_millis(200)).unwrap(), "the write is still under way");
+    assert!(!second.reset_unit(Duration::from_millis(200)).unwrap(), "the write is still in flight");
     disk.clear(stall);
     // The disk completes a request on the thread that submitted it.
     let until = Instant::now() + TEST_TIMEOUT;
     while !second.is_reset(Duration::from_millis(20)).unwrap() {
-        assert!(Instant::now() < until, "the reset is never answered");
+        assert!(Instant::now() < until, "the reset timed out");
         // Ignore the result, because this read gets a unit attention or finds its session closed.
         let _ = log_in_to(&rig, TARGET, &format!("{WEB1}.poke")).read(100);
     }
@@ -56,21 +56,21 @@ fn queued_writes_do_not_reach_replacement_backing_store() {
     let (old, new) = (MemoryDevice::new(MIB, BLOCK), MemoryDevice::new(MIB, BLOCK));
     let rig = start(dir.path(), vec![("old", Arc::new(old)), ("new", Arc::new(new.clone()))]);
     rig.configure("old");
-    rig.ask(1, (Mode::Device, Op::Update), 1, "iops_limit=2");
+    rig.manage(1, (Mode::Device, Op::Update), 1, "iops_limit=2");
     let mut client = log_in_to(&rig, TARGET, WEB1);
     (0..3).for_each(|n| client.write(n * 8, 4096, &[7; 4096]).unwrap());
     // The rate limit delays neither this command nor the first write.
-    client.ask_ready().unwrap();
+    client.start_test_unit_ready().unwrap();
     assert_eq!([client.ended().unwrap(), client.ended().unwrap()], [0, 0]);
-    rig.ask(1, (Mode::Device, Op::Update), 1, "online=0");
+    rig.manage(1, (Mode::Device, Op::Update), 1, "online=0");
     (3..6).for_each(|n| client.write(n * 8, 4096, &[7; 4096]).unwrap());
-    client.ask_ready().unwrap();
-    assert_ne!(client.ended().unwrap(), 0, "it is offline");
-    rig.ask(1, (Mode::Device, Op::Update), 1, "path=new");
+    client.start_test_unit_ready().unwrap();
+    assert_ne!(client.ended().unwrap(), 0, "the LUN must be offline");
+    rig.manage(1, (Mode::Device, Op::Update), 1, "path=new");
     let ends: Vec<u8> = (0..5).map(|_| client.ended().unwrap()).collect();
     let found = BlockingDevice::open(Arc::new(new)).unwrap().read(0, 24576).unwrap();
     assert!(found.iter().all(|&b| b == 0), "{ends:?}");
-    assert_ne!(ends[4], 0, "it was done nowhere");
+    assert_ne!(ends[4], 0, "a write that reached no backing store must fail");
     rig.daemon.stop();
 }
 
@@ -90,25 +90,25 @@ fn xcopy_does_not_continue_on_replacement_backing_store() {
         .write(0, &[7; 4096], true)
         .unwrap();
     rig.configure("source");
-    rig.ask(1, (Mode::Device, Op::New), 2, "path=old");
-    rig.ask(1, (Mode::Device, Op::Update), 2, "scsi_id=second");
+    rig.manage(1, (Mode::Device, Op::New), 2, "path=old");
+    rig.manage(1, (Mode::Device, Op::Update), 2, "scsi_id=second");
     let mut client = log_in_to(&rig, TARGET, WEB1);
     client.copy("second", 8).unwrap();
-    assert_eq!(client.ended().unwrap(), 0, "it can copy");
+    assert_eq!(client.ended().unwrap(), 0, "an undisturbed copy must succeed");
     let stall = source.inject(Fault::everywhere(FaultScope::Reads, FaultEffect::Stall));
     client.copy("second", 8).unwrap();
     wait_for("a stalled request", || !source.held().is_empty());
-    let delete = Ask { tid: 1, lun: 2, ..Ask::new(Mode::Device, Op::Delete) };
-    let answer = mgmt_socket::call(rig.daemon.socket_path(), &delete).unwrap();
-    assert!(!matches!(answer, ClientReply::Text(_)), "the unit is in use: {answer:?}");
-    rig.ask(1, (Mode::Device, Op::Update), 2, "online=0,path=new");
-    rig.ask(1, (Mode::Device, Op::Update), 2, "online=1");
+    let delete = MgmtRequest { tid: 1, lun: 2, ..MgmtRequest::new(Mode::Device, Op::Delete) };
+    let reply = mgmt_socket::call(rig.daemon.socket_path(), &delete).unwrap();
+    assert!(!matches!(reply, ClientReply::Text(_)), "deleting a LUN that is in use must fail: {reply:?}");
+    rig.manage(1, (Mode::Device, Op::Update), 2, "online=0,path=new");
+    rig.manage(1, (Mode::Device, Op::Update), 2, "online=1");
     source.clear(stall);
     // The disk completes the copy's read when that thread submits another request.
     client.read(0).unwrap();
     client.ended().unwrap();
     let found = BlockingDevice::open(Arc::new(new)).unwrap().read(0, 4096).unwrap();
-    assert!(found.iter().all(|&b| b == 0), "what was read for the old medium lies on the new one");
+    assert!(found.iter().all(|&b| b == 0), "data for the old backing store was written to the new one");
     rig.daemon.stop();
 }
 
@@ -119,17 +119,22 @@ fn lun_identity_cannot_change_during_sanitize() {
     let rig = start(dir.path(), vec![("large", Arc::new(MemoryDevice::new(16 << 30, BLOCK)))]);
     rig.configure("large");
     let mut client = log_in_to(&rig, TARGET, WEB1);
-    rig.ask(1, (Mode::Device, Op::Update), 1, "scsi_sn=one");
-    assert_ne!(client.read(0).unwrap(), 0, "a unit attention: its serial number is another one");
+    rig.manage(1, (Mode::Device, Op::Update), 1, "scsi_sn=one");
+    assert_ne!(client.read(0).unwrap(), 0, "expected a unit attention for the new serial number");
     assert_eq!(client.sanitize().unwrap(), 0);
     for payload in ["scsi_id=other", "scsi_sn=other"] {
-        let ask = Ask { tid: 1, lun: 1, payload: payload.into(), ..Ask::new(Mode::Device, Op::Update) };
-        let answer = mgmt_socket::call(rig.daemon.socket_path(), &ask).unwrap();
-        assert!(!matches!(answer, ClientReply::Text(_)), "{payload}: {answer:?}");
+        let request = MgmtRequest {
+            tid: 1,
+            lun: 1,
+            payload: payload.into(),
+            ..MgmtRequest::new(Mode::Device, Op::Update)
+        };
+        let reply = mgmt_socket::call(rig.daemon.socket_path(), &request).unwrap();
+        assert!(!matches!(reply, ClientReply::Text(_)), "{payload}: {reply:?}");
     }
-    rig.ask(1, (Mode::Device, Op::Update), 1, "scsi_sn=one,vendor_id=OTHER");
+    rig.manage(1, (Mode::Device, Op::Update), 1, "scsi_sn=one,vendor_id=OTHER");
     assert_ne!(client.read(0).unwrap(), 0);
-    assert_ne!(client.read(0).unwrap(), 0, "it is still being sanitized");
+    assert_ne!(client.read(0).unwrap(), 0, "the sanitize operation must still be running");
     rig.daemon.stop();
 }
 
@@ -149,12 +154,12 @@ fn backing_store_is_flushed_before_lun_releases_it() {
         assert!(disk.unflushed_blocks() > 0);
     };
     write();
-    rig.ask(1, (Mode::Device, Op::Update), 1, "online=0,path=other");
-    assert_eq!(disk.unflushed_blocks(), 0, "another medium");
-    rig.ask(1, (Mode::Device, Op::Update), 1, "online=0,path=sticky");
+    rig.manage(1, (Mode::Device, Op::Update), 1, "online=0,path=other");
+    assert_eq!(disk.unflushed_blocks(), 0, "replacing the backing store must flush it");
+    rig.manage(1, (Mode::Device, Op::Update), 1, "online=0,path=sticky");
     write();
-    rig.ask(1, (Mode::Device, Op::Delete), 1, "");
-    assert_eq!(disk.unflushed_blocks(), 0, "deleted");
+    rig.manage(1, (Mode::Device, Op::Delete), 1, "");
+    assert_eq!(disk.unflushed_blocks(), 0, "deleting the LUN must flush its backing store");
     rig.daemon.stop();
 }
 
@@ -173,7 +178,7 @@ fn lun_with_a_fenced_backing_store_is_reported_until_it_is_deleted() {
     assert!(gate.set(block::GateState::Fenced { epoch: 1 }));
     assert!(gate.set(block::GateState::Open { epoch: 2 }));
     assert!(write() != 0 && is_reported());
-    rig.ask(1, (Mode::Device, Op::Delete), 1, "");
+    rig.manage(1, (Mode::Device, Op::Delete), 1, "");
     wait_for("the report to end", || !is_reported());
     rig.daemon.stop();
 }

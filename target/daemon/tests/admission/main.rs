@@ -22,7 +22,7 @@ use block::{
 use iscsi::pdu::LoginStatus;
 use reactor::BlockingDevice;
 use service::ShutdownReceiver;
-use target_control::mgmt::{ClientReply, MgmtRequest as Ask, Mode, Op};
+use target_control::mgmt::{ClientReply, MgmtRequest, Mode, Op};
 use target_daemon::tgtd::{TargetDaemon, TgtdOptions};
 use target_daemon::{ServiceTargets, mgmt_socket};
 use testkit::ports::reserve_port;
@@ -84,24 +84,24 @@ impl Rig {
 
     /// Creates the given target with LUN 1 on `path`.
     fn target(&self, tid: i32, name: &str, path: &str) {
-        self.ask(tid, (Mode::Target, Op::New), 0, &format!("targetname={name}"));
-        self.ask(tid, (Mode::Device, Op::New), 1, &format!("path={path}"));
-        self.ask(tid, (Mode::Target, Op::Bind), 0, "initiator-address=ALL");
+        self.manage(tid, (Mode::Target, Op::New), 0, &format!("targetname={name}"));
+        self.manage(tid, (Mode::Device, Op::New), 1, &format!("path={path}"));
+        self.manage(tid, (Mode::Target, Op::Bind), 0, "initiator-address=ALL");
     }
 
-    fn ask(&self, tid: i32, (mode, op): (Mode, Op), lun: u64, payload: &str) {
-        let ask = Ask { tid, lun, payload: payload.to_owned(), ..Ask::new(mode, op) };
-        let answer = mgmt_socket::call(self.daemon.socket_path(), &ask).unwrap();
-        assert!(matches!(answer, ClientReply::Text(_)), "{payload}: {answer:?}");
+    fn manage(&self, tid: i32, (mode, op): (Mode, Op), lun: u64, payload: &str) {
+        let request = MgmtRequest { tid, lun, payload: payload.to_owned(), ..MgmtRequest::new(mode, op) };
+        let reply = mgmt_socket::call(self.daemon.socket_path(), &request).unwrap();
+        assert!(matches!(reply, ClientReply::Text(_)), "{payload}: {reply:?}");
     }
 
-    fn login(&self, life: &str) -> Result<Client, LoginRejected> {
-        Client::login(self.at, WEB1, Some(&node(life))).unwrap()
+    fn login(&self, incarnation: &str) -> Result<Client, LoginRejected> {
+        Client::login(self.at, WEB1, Some(&node(incarnation))).unwrap()
     }
 }
 
-fn node(life: &str) -> NodeIncarnation {
-    format!("mycluster/{life}").parse().unwrap()
+fn node(incarnation: &str) -> NodeIncarnation {
+    format!("mycluster/{incarnation}").parse().unwrap()
 }
 
 fn fenced() -> LoginRejected {
@@ -134,10 +134,10 @@ fn fenced_incarnation_cannot_write_after_fence_is_confirmed() {
     let admission = rig.daemon.admission();
     let written = [AtomicU64::new(0), AtomicU64::new(0)];
     std::thread::scope(|s| {
-        for (life, written) in ["4/12/17", "4/12/0"].into_iter().zip(&written) {
+        for (incarnation, written) in ["4/12/17", "4/12/0"].into_iter().zip(&written) {
             // Different initiator names give each client its own session.
-            let name = format!("{WEB1}.{}", life.replace('/', "."));
-            let client = Client::login(rig.at, &name, Some(&node(life))).unwrap().unwrap();
+            let name = format!("{WEB1}.{}", incarnation.replace('/', "."));
+            let client = Client::login(rig.at, &name, Some(&node(incarnation))).unwrap().unwrap();
             s.spawn(move || write_without_pause(client, written));
         }
         let mut other = rig.login("5/1/1").unwrap();
@@ -152,15 +152,15 @@ fn fenced_incarnation_cannot_write_after_fence_is_confirmed() {
         admission.close(&node("4/12/17"), &[], TEST_TIMEOUT).unwrap();
         let after = std::fs::read(&disk).unwrap();
         assert!(after.iter().any(|&b| b != 0));
-        for life in ["4/12/17", "4/11/3", "4/12/0"] {
-            assert_eq!(rig.login(life).err(), Some(fenced()), "{life}");
+        for incarnation in ["4/12/17", "4/11/3", "4/12/0"] {
+            assert_eq!(rig.login(incarnation).err(), Some(fenced()), "{incarnation}");
         }
-        assert_eq!(other.read(0).unwrap(), 0, "others go on");
-        assert_eq!(rig.login("4/12/18").unwrap().read(0).unwrap(), 0, "so does a later life");
+        assert_eq!(other.read(0).unwrap(), 0, "other nodes must keep their access");
+        assert_eq!(rig.login("4/12/18").unwrap().read(0).unwrap(), 0, "a later incarnation must have access");
         admission.close(&node("4/12/17"), &[], TEST_TIMEOUT).unwrap();
         assert!(std::fs::read(&disk).unwrap() == after, "the file has changed");
     });
-    assert!(admission.is_closed(&node("4/12/3")).unwrap().contains("node 4 of mycluster is fenced"));
+    assert!(admission.is_closed(&node("4/12/3")).unwrap().contains("node 4 of cluster mycluster is fenced"));
     assert_eq!(admission.is_closed(&node("4/13/0")), None);
     let summary = rig.daemon.handle().summary().unwrap();
     assert_eq!(summary.fenced[0].last, [(12, 17)]);
@@ -168,18 +168,18 @@ fn fenced_incarnation_cannot_write_after_fence_is_confirmed() {
     let after = std::fs::read(&disk).unwrap();
     rig.daemon.stop();
     assert!(
-        admission.close(&node("6/1/1"), &[], TEST_TIMEOUT).unwrap_err().to_string().contains("has ended")
+        admission.close(&node("6/1/1"), &[], TEST_TIMEOUT).unwrap_err().to_string().contains("has shut down")
     );
     // A daemon's management thread runs until the process exits, so the next daemon gets another root directory with the same
     // files.
     let again = tempfile::tempdir().unwrap();
-    let kept = |root: &Path| root.join("var/lib/plinth");
-    std::fs::create_dir_all(kept(again.path())).unwrap();
+    let state_dir = |root: &Path| root.join("var/lib/plinth");
+    std::fs::create_dir_all(state_dir(again.path())).unwrap();
     for file in ["gate.0.json", "tgtd.0.json", "instance-id"] {
-        std::fs::copy(kept(dir.path()).join(file), kept(again.path()).join(file)).unwrap();
+        std::fs::copy(state_dir(dir.path()).join(file), state_dir(again.path()).join(file)).unwrap();
     }
     let rig = Rig::start(again.path(), &Arc::default());
-    assert_eq!(rig.login("4/12/17").err(), Some(fenced()), "a restart opens nothing");
+    assert_eq!(rig.login("4/12/17").err(), Some(fenced()), "the fence must survive a restart");
     assert_eq!(rig.daemon.admission().closed()[0].last, [(12, 17)]);
     assert_eq!(rig.login("4/13/0").unwrap().read(0).unwrap(), 0);
     assert!(std::fs::read(&disk).unwrap() == after);
@@ -189,9 +189,9 @@ fn fenced_incarnation_cannot_write_after_fence_is_confirmed() {
 #[test]
 fn daemon_does_not_start_with_corrupt_admission_table() {
     let dir = tempfile::tempdir().unwrap();
-    let kept = dir.path().join("var/lib/plinth");
-    std::fs::create_dir_all(&kept).unwrap();
-    std::fs::write(kept.join("gate.0.json"), "{}\n").unwrap();
+    let state_dir = dir.path().join("var/lib/plinth");
+    std::fs::create_dir_all(&state_dir).unwrap();
+    std::fs::write(state_dir.join("gate.0.json"), "{}\n").unwrap();
     let error = format!("{:#}", Rig::try_start(dir.path(), &Arc::default()).err().unwrap());
     assert!(error.contains("gate.0.json") && error.contains("move the file away"), "{error}");
 }
@@ -207,7 +207,7 @@ fn foreign_initiator_is_rejected_until_its_node_rejoins() {
     let mut client = foreign().unwrap();
     let admission = rig.daemon.admission();
     admission.close(&node("4/12/17"), &[WEB1.to_uppercase().replace("IQN", "iqn")], TEST_TIMEOUT).unwrap();
-    assert!(client.read(0).is_err(), "its session is gone");
+    assert!(client.read(0).is_err(), "the fenced session must be closed");
     assert_eq!(foreign().err(), Some(LoginRejected(LoginStatus::ServiceUnavailable, String::new())));
     admission.open(&node("4/13/18")).unwrap();
     assert_eq!(foreign().unwrap().read(0).unwrap(), 0);
@@ -263,10 +263,14 @@ fn fence_reports_hung_backing_store_and_is_not_confirmed() {
         // Every attempt must fail, but the error names the LUN only if the reactor has replied within the timeout.
         let close =
             || admission.close(&node("4/12/17"), &[], Duration::from_millis(50)).unwrap_err().to_string();
-        let e = wait_for_state("the error names the unit", close, |e| e.contains(&format!("{TARGET} lun 1")));
-        assert!(e.contains("node 4 of mycluster"), "{e}");
+        let e = wait_for_state("the error names the LUN", close, |e| e.contains(&format!("{TARGET} lun 1")));
+        assert!(e.contains("node 4 of cluster mycluster"), "{e}");
     }
-    assert_eq!(rig.login("4/12/17").err(), Some(fenced()), "it is refused all the same");
+    assert_eq!(
+        rig.login("4/12/17").err(),
+        Some(fenced()),
+        "logins must be refused although the fence is not confirmed"
+    );
     admission.close(&node("5/1/1"), &[], TEST_TIMEOUT).unwrap();
     disk.clear(stall);
     // The disk completes a request on the thread that submitted it. Several sessions make every thread submit something.

@@ -47,7 +47,7 @@ fn rig(dir: &Path, disk: Arc<dyn BlockDevice>) -> (Rig, Arc<ServiceTargets>, Arc
 fn logins_are_deferred_before_target_opens_and_after_it_closes() {
     let dir = tempfile::tempdir().unwrap();
     let (rig, services, lease) = rig(dir.path(), Arc::new(NullDevice::new(MIB, BLOCK)));
-    rig.ask(1, (Mode::Target, Op::New), 0, "targetname=iqn.2001-04.com.example:other");
+    rig.manage(1, (Mode::Target, Op::New), 0, "targetname=iqn.2001-04.com.example:other");
     let serve = |what: ServiceTargetOp| rig.daemon.handle().serve(TARGET, &what).unwrap();
     for step in [target(Vec::new()), unit(), ServiceTargetOp::Open] {
         assert_eq!(rig.login("4/1/1").err(), again(), "before {step:?}");
@@ -57,7 +57,7 @@ fn logins_are_deferred_before_target_opens_and_after_it_closes() {
     assert_eq!(client.read(0).unwrap(), 0);
     assert_eq!(services.connections(TARGET).iter().map(|ends| ends.0).collect::<Vec<_>>(), [rig.at]);
     lease.0.store(false, Ordering::Release);
-    assert_eq!(rig.login("4/1/1").err(), again(), "the node may not act");
+    assert_eq!(rig.login("4/1/1").err(), again(), "logins must be deferred without a valid lease");
     lease.0.store(true, Ordering::Release);
     for step in [ServiceTargetOp::Closed, ServiceTargetOp::NoUnit(1), ServiceTargetOp::NoTarget] {
         serve(step);

@@ -56,15 +56,15 @@ fn migrated_session_can_be_reinstated_and_fenced() {
     let [mut one, _idle, mut two] = ["one", "idle", "two"].map(|name| login(&rig, name));
     let seen = || threads.lock().unwrap().len();
     assert_eq!((one.read(0).unwrap(), two.read(0).unwrap(), seen()), (0, 0, 1));
-    let is_over = AtomicBool::new(false);
+    let is_finished = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for (block, client) in (0..).zip([&mut one, &mut two]) {
-            let is_over = &is_over;
+            let is_finished = &is_finished;
             scope.spawn(move || {
-                for round in (0..=255).cycle().take_while(|_| !is_over.load(Ordering::Acquire)) {
+                for round in (0..=255).cycle().take_while(|_| !is_finished.load(Ordering::Acquire)) {
                     client.write(block, BLOCK, &[round; BLOCK as usize]).unwrap();
                     assert_eq!(client.ended().unwrap(), 0);
-                    client.ask_for(block, 1).unwrap();
+                    client.start_read(block, 1).unwrap();
                     assert_eq!(client.data().unwrap(), [round; BLOCK as usize]);
                 }
             });
@@ -73,11 +73,11 @@ fn migrated_session_can_be_reinstated_and_fenced() {
         while seen() < 2 && begun.elapsed() < TEST_TIMEOUT {
             std::thread::sleep(Duration::from_millis(20));
         }
-        is_over.store(true, Ordering::Release);
+        is_finished.store(true, Ordering::Release);
     });
     assert_eq!(seen(), 2);
     let mut again = ["one", "two"].map(|name| login(&rig, name));
-    assert!(one.read(0).is_err() && two.read(0).is_err(), "their sessions are replaced");
+    assert!(one.read(0).is_err() && two.read(0).is_err(), "the old sessions must be closed");
     assert!(again.iter_mut().all(|client| client.read(0).unwrap() == 0));
     rig.daemon.admission().close(&node("4/12/17"), &[], TEST_TIMEOUT).unwrap();
     assert!(again.iter_mut().all(|client| client.read(0).is_err()));
@@ -105,7 +105,7 @@ fn full_window_of_zero_copy_reads_reaches_slow_reader() {
     for dir in [tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap()] {
         let (_rig, mut client, data) = lending(dir.path(), ",bsopts=zero-copy");
         let mut expected: HashSet<&[u8]> = (0..128).map(|n| &data[n * 499 * 512..][..501 * 512]).collect();
-        (0..128).for_each(|n| client.ask_for(n * 499, 501).unwrap());
+        (0..128).for_each(|n| client.start_read(n * 499, 501).unwrap());
         (0..128).for_each(|_| assert!(expected.remove(&client.data().unwrap()[..])));
     }
 }
@@ -115,7 +115,7 @@ fn later_write_affects_in_flight_read_only_with_zero_copy() {
     for (options, is_lent) in [("", false), (",bsopts=zero-copy", true)] {
         let dir = tempfile::tempdir_in("/dev/shm").unwrap();
         let (_rig, mut client, data) = lending(dir.path(), options);
-        client.ask_for(0, 512).unwrap();
+        client.start_read(0, 512).unwrap();
         client.wait_for_input().unwrap();
         let file = std::fs::File::options().write(true).open(dir.path().join("disk")).unwrap();
         std::os::unix::fs::FileExt::write_all_at(&file, &[0xff; 512], 511 * 512).unwrap();
@@ -131,7 +131,7 @@ fn no_read_overtakes_an_ordered_write() {
         client.attribute = iscsi::pdu::TaskAttribute::Ordered;
         client.write(0, BLOCK, &[round; BLOCK as usize]).unwrap();
         client.attribute = iscsi::pdu::TaskAttribute::Simple;
-        client.ask_for(0, 1).unwrap();
+        client.start_read(0, 1).unwrap();
         assert_eq!(client.ended().unwrap(), 0);
         assert_eq!(client.data().unwrap(), [round; BLOCK as usize]);
     }

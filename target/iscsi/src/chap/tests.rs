@@ -35,7 +35,7 @@ fn run(initiator: &mut InitiatorAuth, target: &mut TargetAuth, seed: u64) -> Res
         }
         assert!(!target.is_satisfied());
     }
-    panic!("never done");
+    panic!("the exchange did not finish");
 }
 
 /// Computed with Python's hashlib.

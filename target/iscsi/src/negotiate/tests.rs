@@ -134,7 +134,7 @@ fn key_cannot_be_negotiated_twice() {
     }
     let mut n = target();
     answer(&mut n, "MaxConnections=0").unwrap();
-    assert!(answer(&mut n, "MaxConnections=1").is_err(), "also after a Reject");
+    assert!(answer(&mut n, "MaxConnections=1").is_err(), "a rejected key must not be negotiated again");
 }
 
 #[test]
@@ -206,14 +206,14 @@ fn incarnation_can_be_declared_in_any_login_stage() {
         let (mut n, mut out) = (target(), TextWriter::new());
         n.receive(&life, stage, &mut out).unwrap();
         assert_eq!(n.declared().life.as_ref().unwrap().to_string(), "mycluster/4/12/17");
-        assert!(out.is_empty(), "a declaration has no answer");
+        assert!(out.is_empty(), "a declaration must get no reply");
         assert!(n.receive(&text("X-dev.plinth.life=mycluster/4/12/18"), stage, &mut out).is_err());
     }
     assert!(target().receive(&life, LoginStage::FullFeature, &mut TextWriter::new()).is_err());
     let mut initiator = Negotiator::leading(Role::Initiator, NegotiationSettings::default());
-    for said in ["X-dev.plinth.life=NotUnderstood", "X-dev.plinth.life=Fenced"] {
+    for reply in ["X-dev.plinth.life=NotUnderstood", "X-dev.plinth.life=Fenced"] {
         let mut out = TextWriter::new();
-        initiator.receive(&text(said), LoginStage::Security, &mut out).unwrap();
+        initiator.receive(&text(reply), LoginStage::Security, &mut out).unwrap();
         assert!(out.is_empty());
     }
 }
@@ -307,12 +307,12 @@ fn target_proposes_only_required_keys() {
     let proposals =
         "HeaderDigest=CRC32C ImmediateData=No MaxBurstLength=8192 FirstBurstLength=4096 DefaultTime2Wait=5";
     assert_eq!(written(&out), proposals);
-    assert_eq!(answer(&mut n, proposals).unwrap(), "", "answers are not answered");
+    assert_eq!(answer(&mut n, proposals).unwrap(), "", "a reply must get no reply");
     assert!(n.is_settled());
     assert_eq!(n.connection().header_digest, DigestKind::Crc32c);
     let mut again = TextWriter::new();
     n.offer(&mut again);
-    assert!(again.is_empty(), "once");
+    assert!(again.is_empty(), "keys must be offered only once");
 
     let mut n = Negotiator::leading(Role::Target, strict.clone());
     let error = answer(&mut n, "HeaderDigest=None").unwrap_err();
@@ -367,7 +367,7 @@ fn negotiate(
             return Ok((i, t));
         }
     }
-    panic!("never settled");
+    panic!("the negotiation did not settle");
 }
 
 #[test]
@@ -396,8 +396,15 @@ fn initiator_tolerates_target_without_newer_keys() {
     assert!(written(&out).contains("TaskReporting=FastAbort,RFC3720 iSCSIProtocolLevel=2"));
     answer(&mut i, "TaskReporting=NotUnderstood iSCSIProtocolLevel=NotUnderstood MaxBurstLength=512 FirstBurstLength=65536").unwrap();
     assert_eq!(i.session().task_reporting, TaskReporting::Rfc3720);
-    assert_eq!((i.session().max_burst_len, i.session().first_burst_len), (512, 512), "it just sends less");
-    assert!(answer(&mut i, "InitiatorName=iqn.2001-04.com.example").is_err(), "from the wrong side");
+    assert_eq!(
+        (i.session().max_burst_len, i.session().first_burst_len),
+        (512, 512),
+        "the initiator must lower FirstBurstLength"
+    );
+    assert!(
+        answer(&mut i, "InitiatorName=iqn.2001-04.com.example").is_err(),
+        "a target must not send InitiatorName"
+    );
 }
 
 /// The kernel's target (LIO) omits the replies that RFC 7143 6.2.2 makes optional.
@@ -410,7 +417,7 @@ fn boolean_key_decided_by_proposal_needs_no_reply() {
     let others = "HeaderDigest=None DataDigest=None MaxConnections=1 MaxBurstLength=262144 FirstBurstLength=65536 \
         DefaultTime2Wait=2 DefaultTime2Retain=20 MaxOutstandingR2T=1";
     assert_eq!(answer(&mut n, others).unwrap(), "");
-    assert!(!n.is_settled(), "ErrorRecoveryLevel has no answer");
+    assert!(!n.is_settled(), "ErrorRecoveryLevel still needs a reply");
     answer(&mut n, "ErrorRecoveryLevel=0").unwrap();
     assert!(n.is_settled());
     let s = n.session();

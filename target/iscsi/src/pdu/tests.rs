@@ -216,7 +216,7 @@ fn refuses_malformed_responses() {
         (&[(0, 0x24), (1, 0xc0)], "F and C"),
         (&[(0, 0x24), (1, 0x80)], "Target Transfer Tag"),
         (&[(0, 0x25), (1, 0x01)], "F must be"),
-        (&[(0, 0x25), (1, 0x82)], "without status"),
+        (&[(0, 0x25), (1, 0x82)], "without a status"),
         (&[(0, 0x31), (1, 0x80)], "Desired"),
         (&[(0, 0x31), (1, 0x80), (20, 255), (21, 255), (22, 255), (23, 255), (47, 1)], "Target Transfer Tag"),
         (&[(0, 0x3f), (1, 0x80), (4, 1)], "TotalAHSLength"),

@@ -19,7 +19,7 @@ fn key_value_pairs_are_parsed() {
     assert_eq!((text.len(), text.is_empty()), (3, false));
     assert!(parse(b"").unwrap().is_empty());
     assert!(parse(b"\0\0").unwrap().is_empty());
-    assert_eq!(parse(b"A=1\0\0\0").unwrap().len(), 1, "padding that was counted");
+    assert_eq!(parse(b"A=1\0\0\0").unwrap().len(), 1, "trailing padding must be ignored");
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn accumulates_up_to_the_limit() {
     assert!(acc.is_empty());
     assert_eq!(acc.push(b"12345678", true, DuplicateKeyPolicy::Refused), Ok(None));
     assert_eq!(acc.push(b"9", true, DuplicateKeyPolicy::Refused), Err(TextError::TooLong(8)));
-    assert!(acc.is_empty(), "nothing is held after an error");
+    assert!(acc.is_empty(), "an error must clear the accumulator");
 }
 
 #[test]

@@ -97,7 +97,7 @@ fn register_follows_table_61() {
     let a = nexus(0, 1);
     r.attach(&a);
     assert_eq!(out(&mut r, &a, REGISTER, 0, 0, 0), Ok(ReservationEffect::default()));
-    assert_eq!(generation(&r, &a), 0, "nothing was done");
+    assert_eq!(generation(&r, &a), 0, "a no-op must not change the generation");
     assert_eq!(out(&mut r, &a, REGISTER, 0, 7, 8), Err(ReservationError::Conflict));
     out(&mut r, &a, REGISTER, 0, 0, 8).unwrap();
     assert_eq!((keys(&r, &a), generation(&r, &a)), (vec![8], 1));
@@ -124,22 +124,22 @@ fn each_reservation_type_excludes_the_right_initiators() {
     ];
     for (kind, reg_read, reg_write, read, write) in table {
         let (mut r, [a, b, _]) = three();
-        let stranger = nexus(3, 1);
+        let unregistered = nexus(3, 1);
         out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
         let may =
             |r: &Reservations, who: &Nexus| (!r.view(who).conflicts(&READ), !r.view(who).conflicts(&WRITE));
         assert_eq!(may(&r, &a), (true, true), "type {kind}: holder");
         assert_eq!(may(&r, &b), (reg_read, reg_write), "type {kind}: registered");
-        assert_eq!(may(&r, &stranger), (read, write), "type {kind}: not registered");
+        assert_eq!(may(&r, &unregistered), (read, write), "type {kind}: not registered");
         let key = if kind >= 7 { 0 } else { 1 };
-        assert_eq!(reserved_as(&r, &stranger), Some((key, kind)));
+        assert_eq!(reserved_as(&r, &unregistered), Some((key, kind)));
         // Repeating the reservation has no effect. Another type or another nexus causes a conflict.
         assert_eq!(out(&mut r, &a, RESERVE, kind, 1, 0), Ok(ReservationEffect::default()));
         let other = if kind == 1 { 3 } else { 1 };
         assert_eq!(out(&mut r, &a, RESERVE, other, 1, 0), Err(ReservationError::Conflict));
         let again = out(&mut r, &b, RESERVE, kind, 2, 0);
         assert_eq!(again.is_ok(), kind >= 7, "every registrant holds an all registrants reservation");
-        assert_eq!(out(&mut r, &stranger, RESERVE, kind, 0, 0), Err(ReservationError::Conflict));
+        assert_eq!(out(&mut r, &unregistered, RESERVE, kind, 0, 0), Err(ReservationError::Conflict));
     }
 }
 
@@ -150,9 +150,9 @@ fn unregistering_the_holder_releases_the_reservation() {
         out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
         let effect = out(&mut r, &a, REGISTER, 0, 1, 0).unwrap();
         assert_eq!(reserved_as(&r, &b), None, "type {kind}");
-        let reported_failures: Vec<_> = effect.attentions.iter().map(|x| x.0).collect();
+        let notified: Vec<_> = effect.attentions.iter().map(|x| x.0).collect();
         let expected = if kind >= 5 { vec![b.id, c.id] } else { vec![] };
-        assert_eq!(reported_failures, expected, "type {kind}");
+        assert_eq!(notified, expected, "type {kind}");
         assert!(effect.attentions.iter().all(|x| x.1 == ReservationAttention::ReservationsReleased));
     }
     for kind in [7, 8] {
@@ -160,10 +160,14 @@ fn unregistering_the_holder_releases_the_reservation() {
         out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
         for (who, key) in [(&a, 1), (&c, 3)] {
             assert_eq!(out(&mut r, who, REGISTER, 0, key, 0), Ok(ReservationEffect::default()));
-            assert_eq!(reserved_as(&r, &a), Some((0, kind)), "others hold it still");
+            assert_eq!(
+                reserved_as(&r, &a),
+                Some((0, kind)),
+                "the other registrants still hold the reservation"
+            );
         }
         out(&mut r, &b, REGISTER, 0, 2, 0).unwrap();
-        assert_eq!(reserved_as(&r, &a), None, "the last one left");
+        assert_eq!(reserved_as(&r, &a), None, "the last registrant has unregistered");
     }
 }
 
@@ -188,17 +192,13 @@ fn release_requires_holder_and_matching_type() {
         );
         if kind < 7 {
             assert_eq!(out(&mut r, &b, RELEASE, kind, 2, 0), Ok(ReservationEffect::default()));
-            assert!(reserved_as(&r, &b).is_some(), "a registrant released what it does not hold");
+            assert!(reserved_as(&r, &b).is_some(), "a non-holder released the reservation");
         }
         let effect = out(&mut r, &a, RELEASE, kind, 1, 0).unwrap();
         assert_eq!(reserved_as(&r, &b), None);
-        let reported_failures = if kind >= 5 { vec![b.id, c.id] } else { vec![] };
-        assert_eq!(
-            effect.attentions.iter().map(|x| x.0).collect::<Vec<_>>(),
-            reported_failures,
-            "type {kind}"
-        );
-        assert_eq!(generation(&r, &a), before, "RESERVE and RELEASE do not count");
+        let notified = if kind >= 5 { vec![b.id, c.id] } else { vec![] };
+        assert_eq!(effect.attentions.iter().map(|x| x.0).collect::<Vec<_>>(), notified, "type {kind}");
+        assert_eq!(generation(&r, &a), before, "RESERVE and RELEASE must not change the generation");
     }
 }
 
@@ -255,7 +255,11 @@ fn preempt_takes_all_registrants_reservation_only_with_key_zero() {
     out(&mut r, &a, RESERVE, 7, 1, 0).unwrap();
     let effect = out(&mut r, &a, PREEMPT, 3, 1, 2).unwrap();
     assert_eq!(effect.attentions, [(b.id, ReservationAttention::RegistrationsPreempted)]);
-    assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![1, 3], Some((0, 7))), "only a registration went");
+    assert_eq!(
+        (keys(&r, &a), reserved_as(&r, &a)),
+        (vec![1, 3], Some((0, 7))),
+        "only a registration must be removed"
+    );
     let effect = out(&mut r, &c, PREEMPT_AND_ABORT, 3, 3, 0).unwrap();
     assert_eq!(effect.attentions, [(a.id, ReservationAttention::RegistrationsPreempted)]);
     assert_eq!(effect.abort, [a.id]);
@@ -287,7 +291,7 @@ fn scsi2_reservations_and_registrations_exclude_each_other() {
         r.reserve(&a, &reserve).unwrap();
     }
     assert_eq!(r.reserve(&b, &reserve), Err(ReservationError::Conflict));
-    assert_eq!(r.release(&b, &release), Ok(()), "somebody else's: no effect");
+    assert_eq!(r.release(&b, &release), Ok(()), "RELEASE by a non-holder must have no effect");
     assert_eq!((r.view(&a), r.view(&b)), (NexusAccess::Free, NexusAccess::Legacy));
     for who in [&a, &b] {
         assert_eq!(out(&mut r, who, IGNORE, 0, 0, 1), Err(ReservationError::Conflict));
@@ -296,10 +300,10 @@ fn scsi2_reservations_and_registrations_exclude_each_other() {
     r.release(&a, &release).unwrap();
     r.reserve(&b, &reserve).unwrap();
     r.detach(b.id);
-    assert_eq!(r.view(&a), NexusAccess::Free, "nexus loss ends it");
+    assert_eq!(r.view(&a), NexusAccess::Free, "nexus loss must release the reservation");
     r.reserve(&a, &reserve).unwrap();
     r.reset();
-    assert_eq!(r.view(&b), NexusAccess::Free, "reset ends it");
+    assert_eq!(r.view(&b), NexusAccess::Free, "a reset must release the reservation");
 
     out(&mut r, &a, IGNORE, 0, 0, 1).unwrap();
     for who in [&a, &b] {
@@ -312,7 +316,7 @@ fn scsi2_reservations_and_registrations_exclude_each_other() {
     }
     out(&mut r, &a, RESERVE, 1, 1, 0).unwrap();
     assert_eq!((r.reserve(&a, &reserve), r.release(&a, &release)), (Ok(()), Ok(())), "CRH");
-    assert_eq!(reserved_as(&r, &a), Some((1, 1)), "and nothing changed");
+    assert_eq!(reserved_as(&r, &a), Some((1, 1)), "the persistent reservation must be unchanged");
     assert_eq!(r.reserve(&b, &reserve), Err(ReservationError::Conflict));
     assert_eq!(
         r.reserve(&a, &[0x16, 0x10, 0, 0, 0, 0]),
@@ -334,9 +338,9 @@ fn registration_survives_session_loss_and_reset() {
     let back = Nexus { id: NexusId(999), ..a.clone() };
     r.attach(&back);
     assert_eq!(r.view(&back), NexusAccess::Free);
-    let stranger = nexus(0, 2);
+    let unregistered = nexus(0, 2);
     assert_eq!(
-        r.view(&stranger),
+        r.view(&unregistered),
         NexusAccess::ExclusiveAccess,
         "the same initiator through another port is another nexus"
     );
@@ -386,7 +390,7 @@ fn spec_i_pt_and_all_tg_pt_register_others() {
     assert_eq!(
         raw(&mut r, &a, IGNORE, 0, &data),
         Err(ReservationError::InvalidFieldInParameters(20, Some(3))),
-        "SPEC_I_PT belongs to REGISTER alone"
+        "SPEC_I_PT is valid only for REGISTER"
     );
     raw(&mut r, &a, REGISTER, 0, &data).unwrap();
     assert_eq!(keys(&r, &a), vec![5; 8], "four initiator ports on two target ports");
@@ -397,7 +401,7 @@ fn spec_i_pt_and_all_tg_pt_register_others() {
             d
         }),
         Err(ReservationError::InvalidFieldInCdb(1, Some(4))),
-        "not from a registered nexus"
+        "a registered nexus must not use SPEC_I_PT"
     );
     let full = fetch(&r, &a, 3);
     let mut at = 8;
@@ -430,7 +434,7 @@ fn malformed_parameter_lists_are_refused() {
     assert_eq!(
         r.handle_pr_out(&a, &cdb(REGISTER, 0, 24), &good[..10]),
         length,
-        "less data than the CDB says"
+        "less data than the CDB specifies"
     );
     let mut ids = with_ids(5, 0x08, &[port_id(&port(9))]);
     ids[27] += 4;
@@ -544,7 +548,7 @@ fn report_capabilities_reflects_features_and_aptpl_state() {
 #[test]
 fn aptpl_changes_are_persisted_before_good_status() {
     let (mut r, [a, b, _]) = three();
-    assert_eq!(out(&mut r, &b, REGISTER, 0, 2, 22).unwrap().persist, None, "APTPL was never asked for");
+    assert_eq!(out(&mut r, &b, REGISTER, 0, 2, 22).unwrap().persist, None, "APTPL was never requested");
     let ticket = raw(&mut r, &a, REGISTER, 0, &basic(1, 11, 1)).unwrap().persist.expect("must be written");
     // After a failed write, the next command persists the state, even if that command changes nothing.
     out(&mut r, &a, RESERVE, 3, 11, 0).unwrap();
@@ -574,9 +578,9 @@ fn corrupt_aptpl_image_is_rejected_with_error_location() {
     out(&mut r, &a, RESERVE, 6, 1, 0).unwrap();
     let good = serde_json::to_value(r.image().unwrap()).unwrap();
     let broken: [(&str, serde_json::Value, &str); 10] = [
-        ("/version", 2.into(), "version 2 is not known"),
-        ("/registrations/1/initiator", "".into(), "registration 1: the initiator's name"),
-        ("/registrations/1/initiator", "x".repeat(224).into(), "registration 1: the initiator's name"),
+        ("/version", 2.into(), "unknown format version 2"),
+        ("/registrations/1/initiator", "".into(), "registration 1: the initiator name"),
+        ("/registrations/1/initiator", "x".repeat(224).into(), "registration 1: the initiator name"),
         ("/registrations/0/isid", "40".into(), "registration 0: isid"),
         ("/registrations/0/isid", "+00000000000".into(), "registration 0: isid"),
         ("/registrations/2/key", "0000000000000000".into(), "registration 2: the key is 0"),
@@ -585,13 +589,13 @@ fn corrupt_aptpl_image_is_rejected_with_error_location() {
         ("/reservation/type", 2.into(), "unknown type"),
         ("/reservation/holder", 3.into(), "not registered"),
     ];
-    for (place, value, text) in broken {
+    for (pointer, value, text) in broken {
         let mut image = good.clone();
-        *image.pointer_mut(place).unwrap() = value;
+        *image.pointer_mut(pointer).unwrap() = value;
         let image: AptplImage = serde_json::from_value(image).unwrap();
         let mut fresh = Reservations::default();
         let error = fresh.restore(&image).unwrap_err().to_string();
-        assert!(error.contains(text), "{place}: {error}");
+        assert!(error.contains(text), "{pointer}: {error}");
         assert_eq!(fresh.registrations().count(), 0);
     }
     let small = Reservations::new(2).restore(&r.image().unwrap());
@@ -683,8 +687,8 @@ proptest! {
                     prop_assert_eq!(&before, &(r.registrants.clone(), r.held.clone(), r.generation));
                 }
                 Some((who, Ok(effect))) => {
-                    prop_assert!(effect.attentions.iter().all(|a| a.0 != who.id), "told the one who did it");
-                    prop_assert!(!effect.abort.contains(&who.id), "aborts itself");
+                    prop_assert!(effect.attentions.iter().all(|a| a.0 != who.id), "the sender got a unit attention");
+                    prop_assert!(!effect.abort.contains(&who.id), "the sender's own tasks were aborted");
                     prop_assert!(effect.attentions.iter().all(|a| r.present.iter().any(|n| n.id == a.0)));
                     if let Some(ticket) = effect.persist {
                         r.persisted(ticket);
@@ -723,12 +727,12 @@ proptest! {
 
 /// Checks each nexus's access against a model derived only from what PERSISTENT RESERVE IN reports.
 fn views_follow(r: &Reservations) -> Result<(), TestCaseError> {
-    let stranger = nexus(40, 9);
-    let Ok(full) = r.handle_pr_in(&stranger, &[0x5e, 3, 0, 0, 0, 0, 0, 0xff, 0xff, 0]) else {
+    let unregistered = nexus(40, 9);
+    let Ok(full) = r.handle_pr_in(&unregistered, &[0x5e, 3, 0, 0, 0, 0, 0, 0xff, 0xff, 0]) else {
         // With a SCSI-2 reservation, only the holder has access.
         let free = (0..5).filter(|&n| r.view(&nexus_of(n)) == NexusAccess::Free).count();
         prop_assert_eq!(free, 1);
-        prop_assert_eq!(r.view(&stranger), NexusAccess::Legacy);
+        prop_assert_eq!(r.view(&unregistered), NexusAccess::Legacy);
         return Ok(());
     };
     let mut holders = BTreeMap::new();
@@ -748,9 +752,9 @@ fn views_follow(r: &Reservations) -> Result<(), TestCaseError> {
     }
     let count = holders.values().filter(|&&h| h).count();
     prop_assert!(count <= 1 || (kind >= 7 && count == holders.len()), "{} holders of type {}", count, kind);
-    let reserved = fetch(r, &stranger, 1).len() > 8;
+    let reserved = fetch(r, &unregistered, 1).len() > 8;
     prop_assert_eq!(reserved, count > 0, "a reservation has a registered holder");
-    for n in (0..5).map(nexus_of).chain([stranger]) {
+    for n in (0..5).map(nexus_of).chain([unregistered]) {
         let entry = holders.get(&((*n.initiator).clone(), n.target.portal_group));
         let passes = !reserved || entry == Some(&true) || (entry.is_some() && kind >= 5);
         let (reads, writes) = match (passes, kind) {

@@ -91,11 +91,11 @@ proptest! {
                 *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
             }
             let at = &mut nexuses[usize::from(sent.second)];
-            let answer = rig.run(at, &sent.cdb, &sent.out, sent.expected_in);
+            let reply = rig.run(at, &sent.cdb, &sent.out, sent.expected_in);
             *rig.fail.borrow_mut() = None;
-            prop_assert!(answer.data.len() as u64 <= answer.transfer_len, "{:02x?}", sent);
-            prop_assert_eq!(answer.status == Status::CheckCondition, !answer.sense.is_empty(), "{:02x?}", sent);
-            prop_assert!(answer.sense.len() <= 252);
+            prop_assert!(reply.data.len() as u64 <= reply.transfer_len, "{:02x?}", sent);
+            prop_assert_eq!(reply.status == Status::CheckCondition, !reply.sense.is_empty(), "{:02x?}", sent);
+            prop_assert!(reply.sense.len() <= 252);
             rig.take_log();
         }
         // Whatever was reserved, ejected or failed: INQUIRY is answered.
@@ -106,8 +106,8 @@ proptest! {
     #[test]
     fn arbitrary_command_to_missing_lun_gets_a_reply(cdb in cdb(), expected_in in 0..300u32) {
         let inventory = TestInventory(vec![0, 1 << 48], Vec::new());
-        let answer = TestReply::from(no_such_lun(&Rig::command(&cdb, b"", expected_in), &inventory));
-        prop_assert!(answer.data.len() <= expected_in as usize);
+        let reply = TestReply::from(no_such_lun(&Rig::command(&cdb, b"", expected_in), &inventory));
+        prop_assert!(reply.data.len() <= expected_in as usize);
     }
 
     /// A task may be dropped between any two steps: its range is free afterwards.

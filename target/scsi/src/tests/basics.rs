@@ -164,7 +164,7 @@ fn read_capacity_reports_size_before_and_after_resize() {
     assert_eq!(
         (c16.len(), &c16[6..14]),
         (32, &[0x3f, 0xff, 0, 0, 2, 0, 0, 3][..]),
-        "8 blocks a physical block"
+        "8 logical blocks per physical block"
     );
     rig.device.resize(16 << 20);
     rig.unit.resized(rig.device.geometry());
@@ -185,10 +185,10 @@ fn luns_are_reported() {
     assert_eq!(rig.run(&mut at, &cdb, b"", 512).good(), [0; 8]);
     cdb[2] = 9;
     rig.run(&mut at, &cdb, b"", 512).sense_is(5, 0x2400);
-    let nobody = |cdb: &[u8]| TestReply::from(no_such_lun(&Rig::command(cdb, b"", 512), &rig.inventory));
-    assert_eq!(nobody(&[0xa0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0]).good(), all);
-    assert_eq!(nobody(&[0x12, 0, 0, 0, 96, 0]).good()[0], 0x7f);
-    nobody(&[0, 0, 0, 0, 0, 0]).sense_is(5, 0x2500);
+    let missing_lun = |cdb: &[u8]| TestReply::from(no_such_lun(&Rig::command(cdb, b"", 512), &rig.inventory));
+    assert_eq!(missing_lun(&[0xa0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0]).good(), all);
+    assert_eq!(missing_lun(&[0x12, 0, 0, 0, 96, 0]).good()[0], 0x7f);
+    missing_lun(&[0, 0, 0, 0, 0, 0]).sense_is(5, 0x2500);
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn mode_pages_are_sensed_and_selected() {
     let mut new = caching.clone();
     (new[0], new[2], new[6]) = (0, 0, 0);
     rig.run(&mut at, &[0x15, 0x10, 0, 0, 24, 0], &new, 0).good();
-    assert_eq!(rig.take_log(), ["Flush"], "what was cached is on the medium before the cache is off");
+    assert_eq!(rig.take_log(), ["Flush"], "disabling the write cache must flush it");
     rig.run(&mut other, &[0; 6], b"", 0).sense_is(6, 0x2a01);
     rig.run(&mut at, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0).good();
     assert_eq!(rig.take_log(), ["write 0+512 fua=true"]);

@@ -82,7 +82,10 @@ fn run_over(rigs: &[&Rig], at: &mut ItNexusLun, list: &[u8]) -> TestReply {
         input = match rigs[0].step(&mut task, input) {
             TaskStep::Io { on, op } => {
                 let on = on.unwrap_or_else(|| Arc::clone(&rigs[0].unit));
-                rigs.iter().find(|r| Arc::ptr_eq(&r.unit, &on)).expect("another unit").io(op)
+                rigs.iter()
+                    .find(|r| Arc::ptr_eq(&r.unit, &on))
+                    .expect("the operation names an unknown LUN")
+                    .io(op)
             }
             TaskStep::Done(reply) => return reply.into(),
             other => panic!("unexpected step {other:?}"),
@@ -114,9 +117,9 @@ fn copies_blocks_within_a_unit() {
         &[cscd(1, 512)],
         &[blocks(0, 0, 2048, 0, 8192), blocks(0, 0xffff, 2048, 2048, 8192 + 2048)],
     );
-    let answer = copy(&rig, &mut at, &l);
-    assert_eq!(answer.transfer_len, l.len() as u64);
-    answer.good();
+    let reply = copy(&rig, &mut at, &l);
+    assert_eq!(reply.transfer_len, l.len() as u64);
+    reply.good();
     assert_eq!(rig.peek(8192 * 512, 2 << 20), data);
     // Empty lists succeed.
     copy(&rig, &mut at, &[]).good();
@@ -162,7 +165,7 @@ fn results_are_kept_by_list_identifier_and_nexus() {
     );
     let failed = copy(&rig, &mut a, &l);
     failed.sense_is(0xa, 0x0000);
-    assert_eq!(failed.sense[8..12], [0, 0, 0, 1], "which segment");
+    assert_eq!(failed.sense[8..12], [0, 0, 0, 1], "index of the failed segment");
     assert_eq!(rig.run(&mut a, &results(0, 5), b"", 1024).good(), [0, 0, 0, 8, 2, 0, 1, 0, 0, 0, 2, 0]);
     let details = rig.run(&mut a, &results(4, 5), b"", 1024).good();
     assert_eq!(details[..4], (details.len() as u32 - 4).to_be_bytes());
@@ -220,8 +223,8 @@ fn malformed_lists_are_refused_as_a_whole() {
         ("an identifier with LIST ID USAGE 11b", with(&|l| l[1] = 0x18), 0x2600),
     ];
     for (what, l, asc) in cases {
-        let answer = copy(&rig, &mut at, &l);
-        assert_eq!(answer.fixed(), (5, asc), "{what}");
+        let reply = copy(&rig, &mut at, &l);
+        assert_eq!(reply.fixed(), (5, asc), "{what}");
     }
     assert_eq!(rig.peek(9 * 512, 512), [0; 512]);
     // LU ID TYPE and NUL are obsolete.
@@ -238,12 +241,12 @@ fn invalid_or_unreachable_segment_aborts_the_copy() {
     tape[1] = 1;
     let cases = [
         ("index", cscd(1, 512), blocks(0, 1, 1, 0, 9), 0x0804),
-        ("nobody", cscd(5, 512), blocks(0, 0, 1, 0, 9), 0x0d02),
+        ("unknown designator", cscd(5, 512), blocks(0, 0, 1, 0, 9), 0x0d02),
         ("type", tape, blocks(0, 0, 1, 0, 9), 0x0d03),
         ("block length", cscd(1, 4096), blocks(0, 0, 1, 0, 9), 0x2600),
         ("source end", cscd(1, 512), blocks(0, 0, 2, size - 1, 9), 0),
         ("destination end", cscd(1, 512), blocks(0, 0, 2, 0, size - 1), 0),
-        ("far away", cscd(1, 512), blocks(0, 0, 2, u64::MAX, 0), 0),
+        ("LBA overflow", cscd(1, 512), blocks(0, 0, 2, u64::MAX, 0), 0),
         ("offset", cscd(1, 512), bytes(0, 0, 1, (0, 512), (9, 0)), 0x2600),
         ("too long", cscd(1, 512), bytes(0, 0, u32::MAX, (0, 0), (9, 0)), 0x2600),
     ];
@@ -295,14 +298,17 @@ fn copy_waits_for_atomic_command_on_its_range() {
         rig.unit.ranges.acquire(range(9 * 512, 10 * 512), crate::range_lock::RangeAccess::Exclusive, &waker);
     let mut task = rig.task(&mut at, &cdb(l.len()), &l, 0);
     assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Wait));
-    assert!(matches!(rig.step(&mut task, TaskInput::Woken), TaskStep::Wait), "woken for nothing");
+    assert!(
+        matches!(rig.step(&mut task, TaskInput::Woken), TaskStep::Wait),
+        "a spurious wakeup must not start the copy"
+    );
     rig.unit.ranges.release(source);
     let TaskStep::Io { op, .. } = rig.step(&mut task, TaskInput::Woken) else { panic!("must read") };
     let read = rig.io(op);
     assert!(matches!(rig.step(&mut task, read), TaskStep::Wait));
     let (free, held) =
         rig.unit.ranges.acquire(range(0, 512), crate::range_lock::RangeAccess::Exclusive, &waker);
-    assert!(held, "the source was let go");
+    assert!(held, "the source range must be released");
     rig.unit.ranges.release(free);
     rig.unit.ranges.release(destination);
     let TaskStep::Io { op: IoOp::Write { .. }, .. } = rig.step(&mut task, TaskInput::Woken) else {
@@ -323,14 +329,14 @@ fn copy_capabilities_and_limits_are_reported() {
     let page = rig.run(&mut at, &[0x12, 1, 0x8f, 4, 0, 0], b"", 1024).good();
     assert_eq!(usize::from(u16::from_be_bytes([page[2], page[3]])), page.len() - 4);
     let mut kinds = Vec::new();
-    let mut place = 4;
-    while place < page.len() {
-        let len = usize::from(u16::from_be_bytes([page[place + 2], page[place + 3]]));
+    let mut position = 4;
+    while position < page.len() {
+        let len = usize::from(u16::from_be_bytes([page[position + 2], page[position + 3]]));
         assert_eq!(len % 4, 0);
-        kinds.push(u16::from_be_bytes([page[place], page[place + 1]]));
-        place += 4 + len;
+        kinds.push(u16::from_be_bytes([page[position], page[position + 1]]));
+        position += 4 + len;
     }
-    assert_eq!((place, kinds), (page.len(), vec![0x0001, 0x0004, 0x0008, 0x000c, 0x8001]));
+    assert_eq!((position, kinds), (page.len(), vec![0x0001, 0x0004, 0x0008, 0x000c, 0x8001]));
     assert_eq!(page[8..18], [9, 0x83, 1, 0, 0x84, 4, 0, 1, 3, 4]);
 }
 
@@ -352,8 +358,8 @@ proptest! {
         fill(&rig, 0, &model);
         let l = list(1, 0, &[cscd(1, 512)], &[bytes(0, 0, len, from, to)]);
         copy(&rig, &mut at, &l).good();
-        let place = |(lba, offset): (u64, u16)| lba as usize * 512 + usize::from(offset);
-        model.copy_within(place(from)..place(from) + len as usize, place(to));
+        let position = |(lba, offset): (u64, u16)| lba as usize * 512 + usize::from(offset);
+        model.copy_within(position(from)..position(from) + len as usize, position(to));
         prop_assert!(rig.peek(0, 2 << 20) == model);
         prop_assert_eq!(rig.device.geometry().size_bytes, 8 << 20);
     }

@@ -86,11 +86,11 @@ fn fast_path_takes_exactly_the_plain_reads_and_writes() {
             false => at.try_fast_read(Mono::ZERO, &device, &wide(cdb.clone()), 1024, false).is_some(),
         };
         rig.take_log();
-        let answer = rig.run(&mut at, &cdb, if write { &data } else { b"" }, if write { 0 } else { 1024 });
+        let reply = rig.run(&mut at, &cdb, if write { &data } else { b"" }, if write { 0 } else { 1024 });
         let log = rig.take_log();
         let is_plain =
-            answer.status == Status::Good && answer.transfer_len == 1024 && !log[0].contains("fua=true");
-        assert_eq!(is_done, is_plain, "{cdb:02x?}: {answer:?}");
+            reply.status == Status::Good && reply.transfer_len == 1024 && !log[0].contains("fua=true");
+        assert_eq!(is_done, is_plain, "{cdb:02x?}: {reply:?}");
         assert!(device.at.get().is_none_or(|offset| log[0].contains(&format!(" {offset}"))), "{log:?}");
         done += usize::from(is_done);
     }
@@ -110,7 +110,7 @@ fn lun_change_sends_next_command_to_slow_path() {
         let (mut at, mut other) = (rig.attach(1), rig.attach(2));
         assert!(read(&at, &quick(), false).is_none() && !writes(&at), "before any task has passed");
         task_reads(&rig, &mut at).good();
-        assert!(!writes(&at), "a read says nothing of writes");
+        assert!(!writes(&at), "a read must not enable the fast path for writes");
         task_writes(&rig, &mut at);
         assert!(read(&at, &quick(), false).is_some() && writes(&at));
         change(&rig, &mut other);
@@ -119,7 +119,10 @@ fn lun_change_sends_next_command_to_slow_path() {
     let rig = Rig::new(LuConfig { write_cache: false, ..LuConfig::default() });
     let mut at = rig.attach(1);
     task_writes(&rig, &mut at);
-    assert!(!writes(&at) && rig.unit.ranges.is_free(), "it has to be forced");
+    assert!(
+        !writes(&at) && rig.unit.ranges.is_free(),
+        "a write-through LUN needs FUA, so it must use the slow path"
+    );
 }
 
 #[test]
@@ -160,7 +163,9 @@ fn first_atomic_write_waits_for_zero_copy_reads_and_disables_them() {
     task_reads(&rig, &mut at).good();
     assert!(matches!(read(&at, &quick(), true), Some(FastRead::Lent(_))));
     let mut atomic = compare_and_write(&rig, &mut at);
-    let TaskStep::Pause(now) = rig.step(&mut atomic, TaskInput::Start) else { panic!("it does not wait") };
+    let TaskStep::Pause(now) = rig.step(&mut atomic, TaskInput::Start) else {
+        panic!("the atomic write did not wait")
+    };
     assert_eq!(now.since(Mono::from_nanos(1)), Duration::from_secs(1));
     assert!(matches!(read(&at, &quick(), true), Some(FastRead::Zeroes)));
     let cx = StepContext { now, pool: &Pool::default(), waker: &|| Box::new(|| {}) };

@@ -321,11 +321,11 @@ fn eject_requires_removable_medium_and_no_removal_prevention() {
 fn reported_opcodes_and_task_management_functions_match_support() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
-    let ask = |at: &mut ItNexusLun, option: u8, op: u8, sa: u16| {
+    let report = |at: &mut ItNexusLun, option: u8, op: u8, sa: u16| {
         let [a, b] = sa.to_be_bytes();
         rig.run(at, &[0xa3, 0x0c, option, op, a, b, 0, 0, 255, 255, 0, 0], b"", 65535)
     };
-    let all = ask(&mut at, 0, 0, 0).good();
+    let all = report(&mut at, 0, 0, 0).good();
     assert_eq!(all.len() - 4, u32::from_be_bytes(all[..4].try_into().unwrap()) as usize);
     let mut last = (0, 0);
     for d in all[4..].chunks(8) {
@@ -333,13 +333,13 @@ fn reported_opcodes_and_task_management_functions_match_support() {
         assert!((op, sa) >= last);
         last = (op, sa);
         let (right, wrong) = if has_sa { (2, 1) } else { (1, 2) };
-        let one = ask(&mut at, right, op, sa).good();
+        let one = report(&mut at, right, op, sa).good();
         assert_eq!((one[1], one[4], one.len()), (3, op, 4 + usize::from(d[7])));
-        ask(&mut at, wrong, op, sa).sense_is(5, 0x2400);
+        report(&mut at, wrong, op, sa).sense_is(5, 0x2400);
     }
-    assert_eq!(ask(&mut at, 1, 0x42, 0).good()[1], 1, "UNMAP: not on this unit");
-    assert_eq!(ask(&mut at, 3, 0x48, 2).good()[1], 1);
-    let timed = ask(&mut at, 0x80, 0, 0).good();
+    assert_eq!(report(&mut at, 1, 0x42, 0).good()[1], 1, "UNMAP must be unsupported on a thick LUN");
+    assert_eq!(report(&mut at, 3, 0x48, 2).good()[1], 1);
+    let timed = report(&mut at, 0x80, 0, 0).good();
     assert_eq!(timed.len() - 4, (all.len() - 4) / 8 * 20);
     assert!(timed[4..].chunks(20).all(|d| d[5] & 2 != 0 && d[8..10] == [0, 10]));
     let functions = [0xa3, 0x0d, 0, 0, 0, 0, 0, 0, 0, 16, 0, 0];

@@ -234,7 +234,7 @@ impl Rig {
                     *self.persisted.borrow_mut() += 1;
                     TaskInput::Persisted(Ok(()))
                 }
-                TaskStep::Wait => panic!("{task:?} waits for nobody"),
+                TaskStep::Wait => panic!("{task:?} waits, but nothing can wake it"),
                 TaskStep::Pause(_) | TaskStep::Confirm => TaskInput::Woken,
                 TaskStep::Reply(r) => {
                     reply = Some(r);
@@ -244,14 +244,14 @@ impl Rig {
                 TaskStep::Finished => return reply.expect("finished without a reply").into(),
             };
         }
-        panic!("{task:?} does not end");
+        panic!("{task:?} did not finish");
     }
 
     pub(crate) fn run(&self, at: &mut ItNexusLun, cdb: &[u8], out: &[u8], expected_in: u32) -> TestReply {
         let mut task = self.task(at, cdb, out, expected_in);
-        let answer = self.finish(&mut task);
-        assert!(answer.data.len() <= expected_in as usize, "more than the initiator takes: {task:?}");
-        answer
+        let reply = self.finish(&mut task);
+        assert!(reply.data.len() <= expected_in as usize, "the reply exceeds the expected length: {task:?}");
+        reply
     }
 
     /// Reads directly from the device.

@@ -31,9 +31,9 @@ fn dual_node_lun_rejects_commands_that_need_shared_state() {
     for opcode in [0x16, 0x17, 0x56, 0x57, 0x5e, 0x5f, 0x89, 0x8b, 0x9c, 0x04, 0x48, 0x15, 0x55] {
         let mut cdb = vec![0; crate::opcodes::table().find(|e| e.opcode == opcode).unwrap().usage.len()];
         cdb[0] = opcode;
-        let answer = rig.run(&mut at, &cdb, b"", 0);
-        assert_eq!(answer.fixed().0, 5, "{opcode:#x}");
-        assert!(matches!(answer.fixed().1, 0x2000 | 0x2400), "{opcode:#x}: {answer:02x?}");
+        let reply = rig.run(&mut at, &cdb, b"", 0);
+        assert_eq!(reply.fixed().0, 5, "{opcode:#x}");
+        assert!(matches!(reply.fixed().1, 0x2000 | 0x2400), "{opcode:#x}: {reply:02x?}");
         // REPORT SUPPORTED OPERATION CODES does not list them either.
         let all = rig.run(&mut at, &[0xa3, 0x0c, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0, 0], b"", 0xffff).good();
         assert!(all[4..].chunks(8).all(|command| command[0] != opcode), "{opcode:#x}");
@@ -132,19 +132,22 @@ fn preempt_and_abort_waits_for_aborted_tasks_and_stable_storage() {
     assert_eq!(*rig.persisted.borrow(), 2);
     rig.run(&mut a, &prout(1, 3), &keys(7, 0, 0), 0).good();
     let mut task = rig.task(&mut b, &prout(5, 1), &keys(8, 7, 0), 0);
-    assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Persist), "the medium first");
-    assert!(task.outlives_abort(), "what was changed becomes durable whatever happens to the command");
+    assert!(
+        matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Persist),
+        "the change must be persisted first"
+    );
+    assert!(task.outlives_abort(), "the change must become durable even if the command is aborted");
     let before = rig.unit.durable_state();
     let mut report = rig.task(&mut b, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 64, 0], b"", 64);
     assert!(
         matches!(rig.step(&mut report, TaskInput::Start), TaskStep::Wait),
-        "nothing is told that a crash takes back"
+        "state that a crash could roll back must not be reported"
     );
     rig.run(&mut a, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0).good();
     let step = rig.step(&mut task, TaskInput::Persisted(Ok(())));
     let TaskStep::Abort(victims) = step else { panic!("must abort") };
     assert_eq!(victims, AbortScope::Nexuses(vec![NexusId(1)]));
-    let TaskStep::Done(reply) = rig.step(&mut report, TaskInput::Woken) else { panic!("must be told") };
+    let TaskStep::Done(reply) = rig.step(&mut report, TaskInput::Woken) else { panic!("must be done") };
     assert_eq!(TestReply::from(reply).data[4..16], [0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 8]);
     conflict(&rig.run(&mut a, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
     let TaskStep::Done(reply) = rig.step(&mut task, TaskInput::Aborted) else { panic!("must be done") };
@@ -194,12 +197,12 @@ fn reservation_change_that_cannot_be_persisted_is_rolled_back() {
 fn corrupt_state_is_rejected_with_reason() {
     let rig = Rig::plain();
     for (bytes, text) in [
-        (&b""[..], "not a unit's state"),
-        (b"{}{", "not a unit's state"),
+        (&b""[..], "invalid LUN state"),
+        (b"{}{", "invalid LUN state"),
         (br#"{"persistent_reservations":null,"x":1}"#, "unknown field"),
         (
             br#"{"persistent_reservations":{"version":9,"registrations":[],"reservation":null}}"#,
-            "version 9 is not known",
+            "unknown format version 9",
         ),
     ] {
         let error = rig.unit.restore(bytes).unwrap_err().to_string();
@@ -236,11 +239,11 @@ fn persistent_reserve_in_has_four_service_actions() {
     let rig = Rig::plain();
     let mut a = rig.attach(1);
     for action in 0..32u8 {
-        let answer = rig.run(&mut a, &[0x5e, action, 0, 0, 0, 0, 0, 0x40, 0, 0], b"", 0x4000);
+        let reply = rig.run(&mut a, &[0x5e, action, 0, 0, 0, 0, 0, 0x40, 0, 0], b"", 0x4000);
         if action < 4 {
-            assert!(answer.good().len() >= 8);
+            assert!(reply.good().len() >= 8);
         } else {
-            answer.sense_is(5, 0x2400);
+            reply.sense_is(5, 0x2400);
         }
     }
     rig.run(&mut a, &prout(8, 0), &keys(0, 0, 0), 0).sense_is(5, 0x2400);
@@ -254,11 +257,11 @@ fn parameter_lists_of_every_length_are_answered() {
         for declared in [n, n + 1] {
             let mut cdb = prout(6, 0);
             cdb[8] = declared;
-            let answer = rig.run(&mut a, &cdb, &vec![0; n.into()], 0);
+            let reply = rig.run(&mut a, &cdb, &vec![0; n.into()], 0);
             if (n, declared) == (24, 24) {
-                answer.good();
+                reply.good();
             } else {
-                answer.sense_is(5, 0x1a00);
+                reply.sense_is(5, 0x1a00);
             }
         }
     }

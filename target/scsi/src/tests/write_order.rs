@@ -112,8 +112,8 @@ impl cluster::LunCluster for LockRequests {
     }
 
     fn ask(&self, request: cluster::ClusterRequest) {
-        if let cluster::ClusterRequest::Lock(_, _, answer) = request {
-            self.0.lock().unwrap().push(answer);
+        if let cluster::ClusterRequest::Lock(_, _, callback) = request {
+            self.0.lock().unwrap().push(callback);
         }
     }
 }
@@ -132,8 +132,8 @@ fn poll_is_repeated_if_it_or_a_barrier_was_refused() {
         if lacks_barrier {
             rig.unit.lock_was_refused();
         }
-        let answer = requests.0.lock().unwrap().pop().unwrap();
-        answer(verdict);
+        let callback = requests.0.lock().unwrap().pop().unwrap();
+        callback(verdict);
         step = rig.step(&mut task, TaskInput::Woken);
     }
     assert_eq!(rig.wakes.load(Ordering::SeqCst), 3);

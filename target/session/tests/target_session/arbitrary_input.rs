@@ -32,7 +32,7 @@ fn serve(w: &mut Harness) {
         }
         w.turn();
     }
-    panic!("the engine never comes to rest");
+    panic!("the engine never becomes idle");
 }
 
 fn attack(bytes: &[u8], chunk: usize, logged_in_first: bool, level: &str) {

@@ -330,7 +330,7 @@ fn immediate_commands_are_bounded_and_tags_unique() {
     assert_eq!(p.reason, RejectReason::TaskInProgress);
     let c = i.read10(512);
     i.start(&mut w, c);
-    assert_eq!(w.executes(), 17, "the number of the rejected command counts");
+    assert_eq!(w.executes(), 17, "the CmdSN of the rejected command must be consumed");
 }
 
 #[test]
@@ -358,12 +358,12 @@ fn writes_wait_for_buffer_credit() {
         tags.push(i.start(&mut w, write));
     }
     let mut first = None;
-    let mut asked = 0;
+    let mut r2t_count = 0;
     while let Some((ResponsePdu::R2t(r), _)) = i.try_recv(&mut w) {
         first.get_or_insert(r);
-        asked += 1;
+        r2t_count += 1;
     }
-    assert_eq!(asked, 4, "64 MiB are gathered at a time");
+    assert_eq!(r2t_count, 4, "at most 64 MiB may be solicited at a time");
     // Aborting one write passes its buffer credit to the next.
     i.tmf(&mut w, iscsi::pdu::TmfFunction::AbortTask, tags[0], 100);
     let next = i.recv(&mut w).0;

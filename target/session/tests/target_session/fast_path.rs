@@ -43,9 +43,9 @@ fn receive(
 ) -> bool {
     while !bytes.is_empty() {
         let mut batch = w.m.take_rx(cx!(w), conn).unwrap();
-        let room = batch.direct.as_mut().unwrap_or(&mut batch.staging);
-        let n = bytes.len().min(room.len()).min(w.rx_chunk);
-        room[..n].copy_from_slice(&bytes[..n]);
+        let space = batch.direct.as_mut().unwrap_or(&mut batch.staging);
+        let n = bytes.len().min(space.len()).min(w.rx_chunk);
+        space[..n].copy_from_slice(&bytes[..n]);
         bytes = &bytes[n..];
         w.m.rx_put(cx!(w), conn, batch, n);
         if w.m.pump_fast_path(cx!(w), conn, units, bytes_max) {
@@ -55,7 +55,7 @@ fn receive(
     false
 }
 
-fn short(w: &mut Harness, i: &TestInitiator, units: &mut FastPathLuns, bytes: &[u8]) {
+fn send_fast(w: &mut Harness, i: &TestInitiator, units: &mut FastPathLuns, bytes: &[u8]) {
     assert!(!receive(w, i.conn, units, bytes, usize::MAX));
     w.turn();
 }
@@ -74,7 +74,7 @@ fn fast_and_slow_path_produce_same_bytes_and_statistics() {
     ];
     for (keys, chunk) in settings.iter().flat_map(|keys| [1, 47, 5000, usize::MAX].map(|chunk| (keys, chunk)))
     {
-        let ((mut long, _, session), (mut w, mut i, _)) = (logged_in(keys), logged_in(keys));
+        let ((mut slow, _, session), (mut w, mut i, _)) = (logged_in(keys), logged_in(keys));
         (w.rx_chunk, w.tx_chunk) = (chunk, chunk.max(777));
         let mut units = FastPathLuns::default();
         for (lun, len, write) in
@@ -83,10 +83,10 @@ fn fast_and_slow_path_produce_same_bytes_and_statistics() {
             let pdu = ScsiCommand { lun: lun << 48, ..if write { i.write10(len) } else { i.read10(len) } };
             let data = if lun == 2 { vec![0; len as usize] } else { pattern(len as usize) };
             let (sent, read) = if write { (&data[..], &[][..]) } else { (&[][..], &data[..]) };
-            long.send(i.conn, &bytes(&i, pdu, sent));
-            let (task, ..) = long.executed();
-            long.good(task, read, len.into());
-            short(&mut w, &i, &mut units, &bytes(&i, pdu, sent));
+            slow.send(i.conn, &bytes(&i, pdu, sent));
+            let (task, ..) = slow.executed();
+            slow.good(task, read, len.into());
+            send_fast(&mut w, &i, &mut units, &bytes(&i, pdu, sent));
             if write && i.data_digest {
                 let (task, ..) = w.executed();
                 w.good(task, &[], len.into());
@@ -95,8 +95,8 @@ fn fast_and_slow_path_produce_same_bytes_and_statistics() {
             }
             assert_eq!(w.executes(), 0);
         }
-        assert!(w.wires[&i.conn].inbox == long.wires[&i.conn].inbox, "{keys:?} in pieces of {chunk}");
-        assert_eq!(w.m.session(session).unwrap().stats, long.m.session(session).unwrap().stats);
+        assert!(w.wires[&i.conn].inbox == slow.wires[&i.conn].inbox, "{keys:?} in pieces of {chunk}");
+        assert_eq!(w.m.session(session).unwrap().stats, slow.m.session(session).unwrap().stats);
     }
 }
 
@@ -112,11 +112,11 @@ fn fast_path_overtakes_only_plain_reads_and_writes() {
         // This command waits for a missing CmdSN.
         (|i| ScsiCommand { cmd_sn: Serial(i.cmd_sn + 2), ..i.read10(512) }, 0),
     ];
-    for (number, (first, at_once)) in firsts.into_iter().enumerate() {
+    for (number, (first, fast_reads)) in firsts.into_iter().enumerate() {
         let (mut w, mut i, _) = logged_in(&[]);
         let (first, second, mut units) = (first(&mut i), i.read10(512), FastPathLuns::default());
-        short(&mut w, &i, &mut units, &[bytes(&i, first, &[]), bytes(&i, second, &[])].concat());
-        assert_eq!(units.reads, at_once, "{number}");
+        send_fast(&mut w, &i, &mut units, &[bytes(&i, first, &[]), bytes(&i, second, &[])].concat());
+        assert_eq!(units.reads, fast_reads, "{number}");
     }
 }
 
@@ -128,7 +128,7 @@ fn a_read_waits_for_an_ordered_command_of_an_earlier_receive() {
     i.start(&mut w, first);
     w.wait(0);
     let second = i.read10(512);
-    short(&mut w, &i, &mut units, &bytes(&i, second, &[]));
+    send_fast(&mut w, &i, &mut units, &bytes(&i, second, &[]));
     w.wait(0);
     assert_eq!((w.executes(), units.reads), (1, 0));
 }
@@ -138,7 +138,7 @@ fn writes_keep_their_order() {
     let (mut w, mut i, _) = logged_in(&[]);
     let (first, second, mut units) =
         (ScsiCommand { lun: 9 << 48, ..i.write10(512) }, i.write10(512), FastPathLuns::default());
-    short(&mut w, &i, &mut units, &[bytes(&i, first, &[1; 512]), bytes(&i, second, &[2; 512])].concat());
+    send_fast(&mut w, &i, &mut units, &[bytes(&i, first, &[1; 512]), bytes(&i, second, &[2; 512])].concat());
     assert_eq!((w.executes(), units.written.len()), (2, 0));
 }
 
@@ -147,16 +147,16 @@ fn invalid_commands_fall_back_to_slow_path() {
     let (mut w, mut i, _) = logged_in(&[("HeaderDigest", "CRC32C")]);
     let mut units = FastPathLuns::default();
     let running = ScsiCommand { lun: 9 << 48, ..i.read10(512) };
-    short(&mut w, &i, &mut units, &bytes(&i, running, &[]));
+    send_fast(&mut w, &i, &mut units, &bytes(&i, running, &[]));
     let same_tag = ScsiCommand { itt: running.itt, ..i.read10(512) };
-    short(&mut w, &i, &mut units, &bytes(&i, same_tag, &[]));
+    send_fast(&mut w, &i, &mut units, &bytes(&i, same_tag, &[]));
     assert!(matches!(i.recv(&mut w).0, ResponsePdu::Reject(_)));
-    short(&mut w, &i, &mut units, &bytes(&i, ScsiCommand { itt: Tag(77), ..running }, &[]));
-    assert!(i.silent(&w), "an old number");
+    send_fast(&mut w, &i, &mut units, &bytes(&i, ScsiCommand { itt: Tag(77), ..running }, &[]));
+    assert!(i.silent(&w), "a duplicate CmdSN must be ignored");
     let pdu = i.read10(512);
-    let mut spoiled = bytes(&i, pdu, &[]);
-    spoiled[50] ^= 1;
-    short(&mut w, &i, &mut units, &spoiled);
+    let mut corrupted = bytes(&i, pdu, &[]);
+    corrupted[50] ^= 1;
+    send_fast(&mut w, &i, &mut units, &corrupted);
     assert!(w.closed(i.conn) && units.reads == 0);
 }
 
@@ -165,13 +165,13 @@ fn fast_path_is_off_during_task_management_and_at_recovery_level_1() {
     let (mut w, mut i, _) = logged_in(&[]);
     i.tmf(&mut w, iscsi::pdu::TmfFunction::LogicalUnitReset, Tag::RESERVED, 0);
     let (read, mut units) = (i.read10(512), FastPathLuns::default());
-    short(&mut w, &i, &mut units, &bytes(&i, read, &[]));
+    send_fast(&mut w, &i, &mut units, &bytes(&i, read, &[]));
     let mut w = Harness::new();
     w.dir.0.borrow_mut().params.session.error_recovery_level = 1;
     let mut i = TestInitiator::new(&mut w);
     i.login(&mut w, &[("ErrorRecoveryLevel", "1")]);
     let read = i.read10(512);
-    short(&mut w, &i, &mut units, &bytes(&i, read, &[]));
+    send_fast(&mut w, &i, &mut units, &bytes(&i, read, &[]));
     assert_eq!((units.reads, w.executes()), (0, 1));
 }
 
@@ -212,7 +212,7 @@ fn session_migrates_in_the_middle_of_a_pdu() {
     w.good(task, &[7; 512], 512);
     i.recv_data(&mut w);
     let write = bytes(&i, write, &pattern(8192));
-    short(&mut w, &i, &mut units, &write[..7000]);
+    send_fast(&mut w, &i, &mut units, &write[..7000]);
     let moved = w.m.migrate_out(session).unwrap();
     assert_eq!((w.m.sessions().count(), w.m.held_bytes(), w.session_down()), (0, 0, false));
 
@@ -221,17 +221,17 @@ fn session_migrates_in_the_middle_of_a_pdu() {
     early.send_login(&mut w, LoginStage::Operational, None, &text(&NAMES));
     assert!(
         w.action(|a| matches!(a, TargetAction::Handover { thread: 0, .. })).is_some(),
-        "behind its session"
+        "the login must be handed over to its session's thread"
     );
     assert!(w.m.extract(early.conn).is_some() && w.wires.remove(&early.conn).is_some());
     let (session, conn) = w.m.migrate_in(cx!(w), moved);
     w.wires.insert(conn, SimulatedLink::default());
     i.conn = conn;
-    short(&mut w, &i, &mut units, &write[7000..]);
+    send_fast(&mut w, &i, &mut units, &write[7000..]);
     assert_eq!((i.recv_scsi(&mut w).0.status, i.max_cmd_sn - i.exp_cmd_sn), (0, 127));
     assert!(units.written == [pattern(8192)]);
     let read = i.read10(4096);
-    short(&mut w, &i, &mut units, &bytes(&i, read, &[]));
+    send_fast(&mut w, &i, &mut units, &bytes(&i, read, &[]));
     assert_eq!(i.recv_data(&mut w).1.data_sn, Serial(3));
     let info = w.m.session(session).unwrap();
     assert_eq!((info.stats.commands, info.connections[0].id), (3, conn));
@@ -242,7 +242,7 @@ fn session_migrates_in_the_middle_of_a_pdu() {
 
 #[test]
 fn session_does_not_migrate_while_awaiting_initiator_or_closing() {
-    let keepers: [fn(&mut Harness, &mut TestInitiator, SessionId); 5] = [
+    let blockers: [fn(&mut Harness, &mut TestInitiator, SessionId); 5] = [
         |w, i, _| {
             let write = i.write10(4096);
             i.start(w, write);
@@ -253,10 +253,10 @@ fn session_does_not_migrate_while_awaiting_initiator_or_closing() {
         // A login that is about to replace the session.
         |w, _, _| TestInitiator::new(w).send_login(w, LoginStage::Operational, None, &text(&NAMES)),
     ];
-    for (number, keep) in keepers.into_iter().enumerate() {
+    for (number, block) in blockers.into_iter().enumerate() {
         let (mut w, mut i, session) = logged_in(&[]);
         assert_eq!(w.m.leaving(session), MigrationReadiness::Now);
-        keep(&mut w, &mut i, session);
+        block(&mut w, &mut i, session);
         assert_eq!(w.m.leaving(session), MigrationReadiness::No, "{number}");
     }
 }

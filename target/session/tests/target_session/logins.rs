@@ -22,12 +22,12 @@ fn chap(
     auth.start(&mut out);
     let mut transit = None;
     loop {
-        let (pdu, answer) = i.login_step(w, Security, transit, out.as_bytes());
+        let (pdu, response) = i.login_step(w, Security, transit, out.as_bytes());
         if !pdu.status.is_success() || pdu.transit.is_some() {
             return pdu;
         }
         let text =
-            Text::parse(answer.into_bytes(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused).unwrap();
+            Text::parse(response.into_bytes(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused).unwrap();
         let keys: Vec<_> = text
             .iter()
             .filter_map(|(k, v)| Some((iscsi::params::Key::parse(k)?, v)))
@@ -81,9 +81,9 @@ fn fenced_incarnation_cannot_log_in() {
         assert!(pdu.status.is_success());
         close_admission(&w);
         let rest = if first { vec![] } else { text(&names[2..]) };
-        let (pdu, answer) = i.login_step(&mut w, Operational, Some(FullFeature), &rest);
+        let (pdu, response) = i.login_step(&mut w, Operational, Some(FullFeature), &rest);
         assert_eq!(pdu.status, LoginStatus::AuthorizationFailure);
-        assert_eq!(answer, "X-dev.plinth.life=Fenced\0");
+        assert_eq!(response, "X-dev.plinth.life=Fenced\0");
         assert!(w.closed(i.conn));
     }
     // Other incarnations are admitted, even of the same node. A fenced third-party initiator is told to retry.
@@ -166,7 +166,7 @@ fn all_connections_of_a_session_must_have_same_incarnation() {
 fn single_request_login_negotiates_keys_and_creates_session() {
     let mut w = Harness::new();
     let mut i = TestInitiator::new(&mut w);
-    let answer =
+    let response =
         i.login(&mut w, &[("MaxBurstLength", "65536"), ("X-com.example.key", "1"), ("IFMarker", "Yes")]);
     for expected in [
         "TargetPortalGroupTag=1\0",
@@ -174,7 +174,7 @@ fn single_request_login_negotiates_keys_and_creates_session() {
         "MaxBurstLength=65536\0",
         "X-com.example.key=NotUnderstood\0",
     ] {
-        assert!(answer.contains(expected), "{expected} in {answer}");
+        assert!(response.contains(expected), "{expected} in {response}");
     }
     let id = w.session_up();
     let s = w.m.session(id).unwrap();
@@ -196,9 +196,9 @@ fn login_passes_through_all_stages() {
     let mut i = TestInitiator::new(&mut w);
     let mut data = text(&NAMES);
     data.extend(text(&[("AuthMethod", "CHAP,None")]));
-    let (pdu, answer) = i.login_step(&mut w, Security, Some(Operational), &data);
+    let (pdu, response) = i.login_step(&mut w, Security, Some(Operational), &data);
     assert_eq!((pdu.stage, pdu.transit, pdu.tsih), (Security, Some(Operational), 0));
-    assert!(answer.contains("AuthMethod=None\0"));
+    assert!(response.contains("AuthMethod=None\0"));
     let (pdu, _) = i.login_step(&mut w, Operational, None, &text(&[("InitialR2T", "Yes")]));
     assert_eq!((pdu.stage, pdu.transit), (Operational, None));
     let (pdu, _) = i.login_step(&mut w, Operational, Some(FullFeature), &[]);
@@ -239,8 +239,8 @@ fn redirect_returns_moved_status_and_target_address() {
         let to = PortalAddress::Socket("[fe80::1]:3261".parse().unwrap());
         w.dir.0.borrow_mut().refuse = Some(LoginRefusal::Redirect { to, permanent });
         let mut i = TestInitiator::new(&mut w);
-        let (pdu, answer) = i.login_step(&mut w, Operational, Some(FullFeature), &text(&NAMES));
-        assert_eq!((pdu.status, answer.as_str()), (status, "TargetAddress=[fe80::1]:3261\0"));
+        let (pdu, response) = i.login_step(&mut w, Operational, Some(FullFeature), &text(&NAMES));
+        assert_eq!((pdu.status, response.as_str()), (status, "TargetAddress=[fe80::1]:3261\0"));
         assert!(w.closed(i.conn));
     }
 }
@@ -252,20 +252,20 @@ fn invalid_login_requests_are_rejected() {
     let mut i = TestInitiator::new(&mut w);
     let c = i.read10(512);
     i.start(&mut w, c);
-    let (pdu, _) = i.login_answer(&mut w);
+    let (pdu, _) = i.recv_login(&mut w);
     assert_eq!(pdu.status, LoginStatus::InvalidDuringLogin);
     // An unsupported version, an invalid stage, and fields that change during the login.
     let mut i = TestInitiator::new(&mut w);
     let mut pdu = i.login_request(Operational, None, false);
     (pdu.version_min, pdu.version_max) = (1, 2);
     w.send(i.conn, &wire(&RequestPdu::Login(pdu), &[], &text(&NAMES), false, false));
-    assert_eq!(i.login_answer(&mut w).0.status, LoginStatus::UnsupportedVersion);
+    assert_eq!(i.recv_login(&mut w).0.status, LoginStatus::UnsupportedVersion);
     let mut i = TestInitiator::new(&mut w);
     let mut bytes =
         wire(&RequestPdu::Login(i.login_request(Operational, None, false)), &[], &[], false, false);
     bytes[1] = 0x08;
     w.send(i.conn, &bytes);
-    assert_eq!(i.login_answer(&mut w).0.status, LoginStatus::InitiatorError);
+    assert_eq!(i.recv_login(&mut w).0.status, LoginStatus::InitiatorError);
     let mut i = TestInitiator::new(&mut w);
     i.login_step(&mut w, Operational, None, &text(&NAMES));
     i.isid[5] = 9;
@@ -334,24 +334,24 @@ fn long_login_text_is_continued_in_both_directions() {
         data.extend(text(&[(k, "1")]));
     }
     let pieces: Vec<&[u8]> = data.chunks(3000).collect();
-    let mut answer = String::new();
+    let mut response = String::new();
     for (n, piece) in pieces.iter().enumerate() {
         let last = n + 1 == pieces.len();
         let pdu = i.login_request(Operational, last.then_some(FullFeature), !last);
         w.send(i.conn, &wire(&RequestPdu::Login(pdu), &[], piece, false, false));
-        let (pdu, data) = i.login_answer(&mut w);
+        let (pdu, data) = i.recv_login(&mut w);
         assert_eq!((pdu.continues, data.is_empty()), (last, !last));
-        answer += &data;
+        response += &data;
     }
     loop {
         let (pdu, data) = i.login_step(&mut w, Operational, Some(FullFeature), &[]);
-        answer += &data;
+        response += &data;
         assert_eq!(pdu.transit.is_some(), !pdu.continues);
         if !pdu.continues {
             break;
         }
     }
-    assert_eq!(answer.matches("=NotUnderstood\0").count(), 400);
+    assert_eq!(response.matches("=NotUnderstood\0").count(), 400);
     w.session_up();
 }
 
@@ -420,8 +420,8 @@ fn send_targets_lists_targets_according_to_session_type() {
     let pdu = chap(&mut w, &mut i, auth, &[("SessionType", "Discovery")]);
     assert_eq!(pdu.transit, Some(FullFeature));
     assert_ne!(pdu.tsih, 0);
-    assert!(w.actions.is_empty(), "a discovery session is no session of a target");
-    let ask = |i: &mut TestInitiator, w: &mut Harness, what: &str, ttt: Tag| {
+    assert!(w.actions.is_empty(), "a discovery session must not be reported to the engine");
+    let send_targets = |i: &mut TestInitiator, w: &mut Harness, what: &str, ttt: Tag| {
         let pdu = TextRequest {
             immediate: false,
             final_: true,
@@ -440,10 +440,10 @@ fn send_targets_lists_targets_according_to_session_type() {
         (p, String::from_utf8(data).unwrap())
     };
     let all = format!("TargetName={TARGET}\0TargetAddress=10.0.0.1:3260,1\0");
-    assert_eq!(ask(&mut i, &mut w, "All", Tag::RESERVED).1, all);
-    assert_eq!(ask(&mut i, &mut w, TARGET, Tag::RESERVED).1, all);
-    assert_eq!(ask(&mut i, &mut w, "iqn.2001-04.com.example:no", Tag::RESERVED).1, "");
-    assert_eq!(ask(&mut i, &mut w, "", Tag::RESERVED).1, "SendTargets=Reject\0");
+    assert_eq!(send_targets(&mut i, &mut w, "All", Tag::RESERVED).1, all);
+    assert_eq!(send_targets(&mut i, &mut w, TARGET, Tag::RESERVED).1, all);
+    assert_eq!(send_targets(&mut i, &mut w, "iqn.2001-04.com.example:no", Tag::RESERVED).1, "");
+    assert_eq!(send_targets(&mut i, &mut w, "", Tag::RESERVED).1, "SendTargets=Reject\0");
     // A long list is split across several PDUs.
     let portal = PortalAddress::Host("san.example.com".into(), 3260);
     w.dir.0.borrow_mut().listing = (0..500)
@@ -452,11 +452,11 @@ fn send_targets_lists_targets_according_to_session_type() {
             portals: vec![(portal.clone(), 1)],
         })
         .collect();
-    let (mut p, mut list) = ask(&mut i, &mut w, "All", Tag::RESERVED);
+    let (mut p, mut list) = send_targets(&mut i, &mut w, "All", Tag::RESERVED);
     let mut pieces = 1;
     while p.continues {
         assert!(!p.final_ && !p.ttt.is_reserved());
-        let (next, more) = ask(&mut i, &mut w, "-", p.ttt);
+        let (next, more) = send_targets(&mut i, &mut w, "-", p.ttt);
         (p, pieces) = (next, pieces + 1);
         list += &more;
     }
@@ -468,8 +468,8 @@ fn send_targets_lists_targets_according_to_session_type() {
     assert!(matches!(i.recv(&mut w).0, ResponsePdu::Reject(_)) && w.closed(i.conn));
     // A normal session lists only its own target.
     let (mut w, mut i, _) = logged_in(&[]);
-    assert_eq!(ask(&mut i, &mut w, "All", Tag::RESERVED).1, "SendTargets=Reject\0");
-    assert_eq!(ask(&mut i, &mut w, "", Tag::RESERVED).1, all);
+    assert_eq!(send_targets(&mut i, &mut w, "All", Tag::RESERVED).1, "SendTargets=Reject\0");
+    assert_eq!(send_targets(&mut i, &mut w, "", Tag::RESERVED).1, all);
 }
 
 #[test]
@@ -493,12 +493,12 @@ fn session_reinstatement_waits_for_the_old_tasks() {
         .map(|a| matches!(a, TargetAction::SessionDown { session, .. } if *session == first))
         .collect();
     assert_eq!(order, [true, false]);
-    let mut answer = new.login_answer(&mut w).0;
-    if answer.transit.is_none() {
-        answer = new.login_step(&mut w, Operational, Some(FullFeature), &[]).0;
+    let mut response = new.recv_login(&mut w).0;
+    if response.transit.is_none() {
+        response = new.login_step(&mut w, Operational, Some(FullFeature), &[]).0;
     }
-    assert_eq!(answer.transit, Some(FullFeature));
-    assert_ne!(answer.tsih, 0);
+    assert_eq!(response.transit, Some(FullFeature));
+    assert_ne!(response.tsih, 0);
     assert!(w.session_down());
     w.session_up();
     w.m.task_done(
@@ -567,11 +567,11 @@ fn connection_reinstatement_waits_for_old_tasks_and_keeps_session() {
     assert!(w.closed(i.conn) && again.silent(&w));
     w.m.task_aborted(cx!(w), task);
     w.turn();
-    let mut answer = again.login_answer(&mut w).0;
-    if answer.transit.is_none() {
-        answer = again.login_step(&mut w, Operational, Some(FullFeature), &[]).0;
+    let mut response = again.recv_login(&mut w).0;
+    if response.transit.is_none() {
+        response = again.login_step(&mut w, Operational, Some(FullFeature), &[]).0;
     }
-    assert_eq!((answer.transit, answer.tsih), (Some(FullFeature), i.tsih));
+    assert_eq!((response.transit, response.tsih), (Some(FullFeature), i.tsih));
     assert!(!w.session_down());
     assert_eq!(w.m.session(s).unwrap().connections.len(), 1);
     let read = again.read10(512);
@@ -605,7 +605,7 @@ fn new_connection_is_handed_over_to_thread_of_its_session() {
     let data = text(&NAMES);
     let pdu = j.login_request(Operational, None, true);
     b.send(j.conn, &wire(&RequestPdu::Login(pdu), &[], &data[..30], false, false));
-    let (first, _) = j.login_answer(&mut b);
+    let (first, _) = j.recv_login(&mut b);
     let pdu = j.login_request(Operational, Some(FullFeature), false);
     b.send(j.conn, &wire(&RequestPdu::Login(pdu), &[], &data[30..], false, false));
     assert!(j.silent(&b));
@@ -617,15 +617,15 @@ fn new_connection_is_handed_over_to_thread_of_its_session() {
         local: "10.0.0.1:1".parse().unwrap(),
         portal_group: 1,
     };
-    let there = a.m.adopt(cx!(a), peer, transfer).unwrap();
-    a.wires.insert(there, SimulatedLink::default());
+    let adopted = a.m.adopt(cx!(a), peer, transfer).unwrap();
+    a.wires.insert(adopted, SimulatedLink::default());
     a.turn();
-    j.conn = there;
+    j.conn = adopted;
     assert_eq!(j.exp_stat_sn, first.sn.stat_sn.0 + 1);
-    let mut answer = j.login_answer(&mut a).0;
-    if answer.transit.is_none() {
-        answer = j.login_step(&mut a, Operational, Some(FullFeature), &[]).0;
+    let mut response = j.recv_login(&mut a).0;
+    if response.transit.is_none() {
+        response = j.login_step(&mut a, Operational, Some(FullFeature), &[]).0;
     }
-    assert_eq!((answer.transit, answer.tsih), (Some(FullFeature), i.tsih));
+    assert_eq!((response.transit, response.tsih), (Some(FullFeature), i.tsih));
     assert_eq!(a.m.session(id).unwrap().connections.len(), 2);
 }

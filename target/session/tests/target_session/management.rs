@@ -23,7 +23,7 @@ fn aborts(w: &mut Harness) -> Vec<TaskId> {
 fn manage(w: &mut Harness) -> (target_session::TmfId, u64, TmfFunction) {
     match w.action(|a| matches!(a, TargetAction::Manage { .. })) {
         Some(TargetAction::Manage { tmf, lun, function, .. }) => (tmf, lun, function),
-        _ => panic!("nothing to manage"),
+        _ => panic!("no task management function is pending"),
     }
 }
 
@@ -54,17 +54,17 @@ fn abort_task_aborts_running_and_not_yet_received_commands() {
     let (task, ..) = w.executed();
     i.tmf(&mut w, F::AbortTask, read.itt, read.cmd_sn.0);
     w.good(task, &pattern(512), 512);
-    assert_eq!(i.recv_tmf(&mut w).1, R::Complete, "the reply is thrown away");
+    assert_eq!(i.recv_tmf(&mut w).1, R::Complete, "the command's reply must be discarded");
     i.tmf(&mut w, F::AbortTask, Tag(4711), read.cmd_sn.0);
     assert_eq!(i.recv_tmf(&mut w).1, R::NoTask);
     let lost = i.read10(512);
     i.tmf(&mut w, F::AbortTask, lost.itt, lost.cmd_sn.0);
     assert_eq!(i.recv_tmf(&mut w).1, R::Complete);
     i.start(&mut w, lost);
-    assert_eq!(w.executes(), 0, "it comes too late");
+    assert_eq!(w.executes(), 0, "the command was aborted before it arrived");
     let read = i.read10(512);
     i.start(&mut w, read);
-    assert_eq!(w.executes(), 1, "its number was counted");
+    assert_eq!(w.executes(), 1, "the aborted command's CmdSN must be consumed");
     assert_eq!(w.m.session(s).unwrap().tasks, 1);
     assert_eq!(i.max_cmd_sn.wrapping_sub(i.exp_cmd_sn), 127);
 }
@@ -81,7 +81,7 @@ fn forced_session_close_waits_for_tasks_but_not_for_peer() {
     w.tx_chunk = 0;
     w.m.close_session(cx!(w), s, CloseMode::Cut);
     w.turn();
-    assert!(w.closed(i.conn) && !w.session_down(), "a task is with the engine");
+    assert!(w.closed(i.conn) && !w.session_down(), "the engine still runs a task");
     assert_eq!(aborts(&mut w), [task]);
     w.m.task_aborted(cx!(w), task);
     w.turn();
@@ -112,8 +112,8 @@ fn task_set_functions_and_resets_abort_tasks_before_completing() {
         i.tmf(&mut w, f, Tag::RESERVED, 0);
         let gone = aborts(&mut w);
         assert_eq!(gone, if all { vec![running, other] } else { vec![running] });
-        let (tmf, lun, asked) = manage(&mut w);
-        assert_eq!((lun, asked), (if all { 0 } else { 1 << 48 }, function));
+        let (tmf, lun, requested) = manage(&mut w);
+        assert_eq!((lun, requested), (if all { 0 } else { 1 << 48 }, function));
         for task in gone {
             assert!(i.silent(&w));
             w.m.task_aborted(cx!(w), task);
@@ -180,11 +180,11 @@ fn abort_on_behalf_of_another_nexus_reports_completion() {
     let (task, ..) = w.executed();
     let own = i.read10(512);
     i.start(&mut w, own);
-    let (asks, ..) = w.executed();
+    let (requester, ..) = w.executed();
     let write = i.write10(512);
     i.start(&mut w, write);
     i.recv_r2t(&mut w);
-    assert_eq!(w.m.abort_tasks(cx!(w), s, Some(1 << 48), Some(asks), 5), 2);
+    assert_eq!(w.m.abort_tasks(cx!(w), s, Some(1 << 48), Some(requester), 5), 2);
     w.turn();
     assert_eq!(aborts(&mut w), [task]);
     let over = |w: &mut Harness| w.action(|a| matches!(a, TargetAction::TasksAborted { token: 5 })).is_some();
@@ -218,9 +218,9 @@ fn pings_are_echoed_and_unanswered_pings_close_connection() {
         w.wait(5);
         let (ResponsePdu::NopIn(p), _) = i.recv(&mut w) else { panic!() };
         assert!(p.itt.is_reserved() && !p.ttt.is_reserved());
-        let mut answer = i.nop(Tag::RESERVED.0);
-        answer.ttt = p.ttt;
-        i.send(&mut w, &RequestPdu::NopOut(answer), &[]);
+        let mut response = i.nop(Tag::RESERVED.0);
+        response.ttt = p.ttt;
+        i.send(&mut w, &RequestPdu::NopOut(response), &[]);
         assert!(i.silent(&w));
     }
     w.wait(5);
@@ -231,7 +231,10 @@ fn pings_are_echoed_and_unanswered_pings_close_connection() {
     w.assert_empty();
     // Without an interval an idle connection needs no timer.
     let (w, ..) = logged_in(&[]);
-    assert!(w.m.next_deadline() < w.now + std::time::Duration::from_secs(60), "that of the login, once");
+    assert!(
+        w.m.next_deadline() < w.now + std::time::Duration::from_secs(60),
+        "only the login timer may remain"
+    );
 }
 
 #[test]
@@ -359,23 +362,23 @@ fn task_aborted_by_another_nexus_gets_task_aborted_status() {
     i.start(&mut w, read);
     let (task, ..) = w.executed();
     i.start(&mut w, own);
-    let (given_up, ..) = w.executed();
+    let (self_aborted, ..) = w.executed();
     i.start(&mut w, write);
     let r2t = i.recv_r2t(&mut w);
     let tmf = i.tmf(&mut w, F::AbortTask, own.itt, own.cmd_sn.0);
     w.m.abort_tasks(cx!(w), s, Some(1 << 48), None, 5);
     w.turn();
-    let answer = i.recv_scsi(&mut w).0;
-    assert_eq!((answer.itt, answer.status), (write.itt, 0x40));
+    let response = i.recv_scsi(&mut w).0;
+    assert_eq!((response.itt, response.status), (write.itt, 0x40));
     i.data_out(&mut w, write.itt, r2t.ttt, 0, 0, &pattern(512), true);
     assert!(i.silent(&w), "the read still runs");
     w.m.task_aborted(cx!(w), task);
-    w.m.task_aborted(cx!(w), given_up);
+    w.m.task_aborted(cx!(w), self_aborted);
     w.turn();
-    let answer = i.recv_scsi(&mut w).0;
-    assert_eq!((answer.itt, answer.status), (read.itt, 0x40));
+    let response = i.recv_scsi(&mut w).0;
+    assert_eq!((response.itt, response.status), (read.itt, 0x40));
     assert_eq!(i.recv_tmf(&mut w), (tmf, R::Complete));
-    assert!(i.silent(&w), "who aborts a task itself expects no status");
+    assert!(i.silent(&w), "a task that its own initiator aborted must get no status");
 }
 
 #[test]

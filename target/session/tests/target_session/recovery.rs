@@ -62,32 +62,32 @@ fn snack_retransmits_data_and_status() {
     let seen = i.exp_stat_sn;
     // Leave the status unacknowledged by not advancing ExpStatSN.
     i.exp_stat_sn = before;
-    let ask = snack(&i, SnackType::DataOrR2t, read.itt, 2, 3);
-    i.send(&mut w, &ask, &[]);
+    let request = snack(&i, SnackType::DataOrR2t, read.itt, 2, 3);
+    i.send(&mut w, &request, &[]);
     for n in 2..5u32 {
         let (ResponsePdu::DataIn(p), data) = i.recv(&mut w) else { panic!() };
         // Bursts of 16384 in segments of 8192.
         assert_eq!((p.data_sn.0, p.offset, p.status), (n, n * 8192, None));
         assert!(data == pattern(50_000)[p.offset as usize..][..data.len()]);
     }
-    let ask = snack(&i, SnackType::Status, Tag::RESERVED, 0, 0);
-    i.send(&mut w, &ask, &[]);
+    let request = snack(&i, SnackType::Status, Tag::RESERVED, 0, 0);
+    i.send(&mut w, &request, &[]);
     let (ResponsePdu::DataIn(p), data) = i.recv(&mut w) else { panic!() };
     assert_eq!((p.data_sn, p.status, p.sn.stat_sn.0), (last.data_sn, Some(0), before));
     assert!(data == pattern(50_000)[p.offset as usize..]);
     // SNACKs for sequence numbers that were never sent.
-    for ask in [
+    for request in [
         snack(&i, SnackType::Status, Tag::RESERVED, seen + 5, 1),
         snack(&i, SnackType::DataOrR2t, read.itt, 0, 100),
         snack(&i, SnackType::DataOrR2t, Tag(4711), 0, 1),
         snack(&i, SnackType::RData, read.itt, 0, 0),
     ] {
         i.exp_stat_sn = 0;
-        let mut ask = ask;
-        if let RequestPdu::Snack(p) = &mut ask {
+        let mut request = request;
+        if let RequestPdu::Snack(p) = &mut request {
             p.exp_stat_sn = Serial(before);
         }
-        i.send(&mut w, &ask, &[]);
+        i.send(&mut w, &request, &[]);
         let ResponsePdu::Reject(p) = i.recv(&mut w).0 else { panic!() };
         assert_eq!(p.reason, RejectReason::SnackReject);
     }
@@ -97,7 +97,7 @@ fn snack_retransmits_data_and_status() {
     ping.exp_stat_sn = Serial(seen);
     i.send(&mut w, &RequestPdu::NopOut(ping), &[]);
     i.exp_stat_sn = 0;
-    let ask = RequestPdu::Snack(Snack {
+    let request = RequestPdu::Snack(Snack {
         kind: SnackType::DataOrR2t,
         lun: 0,
         itt: read.itt,
@@ -106,7 +106,7 @@ fn snack_retransmits_data_and_status() {
         begin: Serial(0),
         run_len: 1,
     });
-    i.send(&mut w, &ask, &[]);
+    i.send(&mut w, &request, &[]);
     assert!(matches!(i.recv(&mut w).0, ResponsePdu::Reject(_)));
 }
 
@@ -118,7 +118,7 @@ fn corrupt_data_is_requested_again_with_r2t() {
     i.start(&mut w, write);
     let r = i.recv_r2t(&mut w);
     i.data_out(&mut w, write.itt, r.ttt, 0, 0, &data[..4000], false);
-    let damaged = RequestPdu::DataOut(DataOut {
+    let corrupted = RequestPdu::DataOut(DataOut {
         final_: true,
         lun: 1 << 48,
         itt: write.itt,
@@ -128,7 +128,7 @@ fn corrupt_data_is_requested_again_with_r2t() {
         offset: 4000,
         data_len: 0,
     });
-    let mut bytes = wire(&damaged, &[], &data[4000..], false, true);
+    let mut bytes = wire(&corrupted, &[], &data[4000..], false, true);
     bytes[100] ^= 1;
     w.send(i.conn, &bytes);
     let (ResponsePdu::Reject(p), header) = i.recv(&mut w) else { panic!() };
@@ -136,8 +136,8 @@ fn corrupt_data_is_requested_again_with_r2t() {
     let r = i.recv_r2t(&mut w);
     assert_eq!((r.r2t_sn.0, r.offset, r.desired_len), (1, 4000, 8000));
     // A lost R2T is resent on request, and missing data is requested again after a timeout.
-    let ask = snack(&i, SnackType::DataOrR2t, write.itt, 1, 1);
-    i.send(&mut w, &ask, &[]);
+    let request = snack(&i, SnackType::DataOrR2t, write.itt, 1, 1);
+    i.send(&mut w, &request, &[]);
     assert_eq!(i.recv_r2t(&mut w), r);
     i.data_out(&mut w, write.itt, r.ttt, 0, 4000, &data[4000..6000], false);
     w.wait(6);
@@ -196,30 +196,30 @@ fn tasks_can_be_reassigned_to_another_connection() {
     i.recv_r2t(&mut w);
     w.m.conn_failed(cx!(w), i.conn);
     w.turn();
-    assert!(w.closed(i.conn) && !w.session_down(), "the session waits");
+    assert!(w.closed(i.conn) && !w.session_down(), "the session must be retained for recovery");
     // The running task completes while there is no connection.
     w.good(task, &pattern(512), 512);
     let mut j = second(&mut w, &i, 1);
     j.logout(&mut w, LogoutReason::RemoveForRecovery, 0);
     let ResponsePdu::Logout(p) = j.recv(&mut w).0 else { panic!() };
     assert_eq!(p.response, LogoutResponse::Success);
-    let answer = |j: &mut TestInitiator, w: &mut Harness, itt| {
+    let reassign = |j: &mut TestInitiator, w: &mut Harness, itt| {
         j.tmf(w, iscsi::pdu::TmfFunction::TaskReassign, itt, 0);
         j.recv_tmf(w).1
     };
-    assert_eq!(answer(&mut j, &mut w, running.itt), R::Complete);
+    assert_eq!(reassign(&mut j, &mut w, running.itt), R::Complete);
     assert!(j.recv_data(&mut w).0 == pattern(512));
-    assert_eq!(answer(&mut j, &mut w, read.itt), R::Complete);
+    assert_eq!(reassign(&mut j, &mut w, read.itt), R::Complete);
     assert!(j.recv_data(&mut w).0 == pattern(20_000));
-    assert_eq!(answer(&mut j, &mut w, write.itt), R::Complete);
+    assert_eq!(reassign(&mut j, &mut w, write.itt), R::Complete);
     let r = j.recv_r2t(&mut w);
     j.data_out(&mut w, write.itt, r.ttt, 0, 0, &data, true);
     let (task, _, command) = w.executed();
     assert!(bytes_of(&command) == data);
-    assert_eq!(answer(&mut j, &mut w, write.itt), R::StillAllegiant);
+    assert_eq!(reassign(&mut j, &mut w, write.itt), R::StillAllegiant);
     w.good(task, &[], 5000);
     j.recv_scsi(&mut w);
-    assert_eq!(answer(&mut j, &mut w, Tag(4711)), R::NoTask);
+    assert_eq!(reassign(&mut j, &mut w, Tag(4711)), R::NoTask);
     assert_eq!(w.m.session(s).unwrap().tasks, 0);
 }
 

@@ -38,12 +38,12 @@ fn silent_connections_from_one_host_do_not_lock_out_others() {
     }
     assert!(
         w.closed(silent[0]) && silent[1..].iter().all(|c| !w.closed(*c)),
-        "the oldest gave way, and no more"
+        "only the oldest connection must be evicted"
     );
     connect(&mut w, "10.0.0.66").unwrap();
     w.wait(3);
     connect(&mut w, "10.0.0.66").unwrap();
-    assert!(w.closed(silent[1]), "nobody needs what is left of a login after some seconds");
+    assert!(w.closed(silent[1]), "a stale unauthenticated connection must be evicted");
 }
 
 #[test]
@@ -51,15 +51,15 @@ fn lingering_discovery_sessions_count_as_unauthenticated() {
     let limits = MachineConfig { unauthenticated_max: 4, connections_max: 16, ..MachineConfig::default() };
     let mut w = Harness::with(MockDirectory::new(), limits);
     let names = text(&[("InitiatorName", INITIATOR), ("SessionType", "Discovery")]);
-    let mut curious = Vec::new();
+    let mut discovery_conns = Vec::new();
     for n in 0..4 {
         let mut i = initiator(&mut w, "10.0.0.66", n);
         let (pdu, _) = i.login_step(&mut w, LoginStage::Operational, Some(LoginStage::FullFeature), &names);
         assert_eq!(pdu.transit, Some(LoginStage::FullFeature));
-        curious.push(i.conn);
+        discovery_conns.push(i.conn);
     }
     connect(&mut w, "10.0.0.2").unwrap();
-    assert!(w.closed(curious[0]) && !w.closed(curious[1]));
+    assert!(w.closed(discovery_conns[0]) && !w.closed(discovery_conns[1]));
 }
 
 /// Sets up buffer space for two 16 MiB writes, and an initiator that takes all of it.
@@ -108,7 +108,7 @@ fn buffer_credit_of_stalled_host_goes_to_waiting_session() {
     assert!(w.closed(a.conn));
     assert_eq!(b.recv_r2t(&mut w).desired_len, 512);
     w.wait(3600);
-    assert_eq!(w.m.sessions().count(), 1, "it has what it needs, and is left alone");
+    assert_eq!(w.m.sessions().count(), 1, "a session must stay open if no other one waits for buffers");
 }
 
 #[test]
@@ -123,11 +123,7 @@ fn host_that_sends_data_keeps_its_buffer_credit() {
         w.wait(1);
         a.data_out(&mut w, first.itt, first.ttt, n, n * 8192, &pattern(8192), false);
     }
-    assert!(
-        !w.closed(a.conn),
-        "command {:?} waits for its turn, and the data of the other one come",
-        second.itt
-    );
+    assert!(!w.closed(a.conn), "command {:?} may wait while the other command's data arrives", second.itt);
 }
 
 #[test]

@@ -40,7 +40,7 @@ fn an_ordered_command_runs_alone_on_its_unit() {
     let [last] = begun(&mut w, [6]);
     w.good(last, &[], 0);
     send(&mut w, &mut i, 8, Simple, 1);
-    assert_eq!(w.executes(), 1, "without a timer again");
+    assert_eq!(w.executes(), 1, "the next command must start without a timer");
 }
 
 #[test]

@@ -3,24 +3,24 @@
 use super::*;
 
 impl Simulation {
-    pub(super) fn trouble(&mut self) -> Result<(), String> {
-        self.troubles = self.troubles.saturating_sub(1);
-        if self.troubles > 0 {
+    pub(super) fn inject_fault(&mut self) -> Result<(), String> {
+        self.faults_left = self.faults_left.saturating_sub(1);
+        if self.faults_left > 0 {
             let max = if self.random.one_in(3) { 50_000 } else { 4000 };
-            self.soon(0, max, SimulationEvent::Trouble);
+            self.soon(0, max, SimulationEvent::InjectFault);
         }
         let path = self.random.below(self.links.len() as u64) as usize;
         match self.random.below(16) {
             0..=6 => self.cut(path),
             7..=8 => return self.power_loss(),
             9..=10 => {
-                trace!(self, "the unit forgets its cache and goes on");
+                trace!(self, "the LUN loses its cache and keeps running");
                 self.target.abort_all();
                 self.crash()?;
                 self.reset(ResetKind::TargetCold);
             }
             11 => {
-                trace!(self, "somebody resets the unit");
+                trace!(self, "another initiator resets the LUN");
                 self.reset(ResetKind::LogicalUnit);
             }
             12..=13 => {
@@ -116,10 +116,10 @@ impl Simulation {
         }
         // Sometimes a new session replaces the old one, and its scan consumes the unit attention.
         let others = self.links.iter().any(|l| l.session.is_some());
-        let anew = others && self.random.one_in(4);
-        trace!(self, "path {path} is back{}", if anew { " as a new one" } else { "" });
+        let is_new_path = others && self.random.one_in(4);
+        trace!(self, "path {path} is back{}", if is_new_path { " as a new path" } else { "" });
         let session = self.target.login(1 + path as u16);
-        if self.quiet || anew {
+        if self.quiet || is_new_path {
             let cdb = [0; 16];
             self.target.command(
                 session,
@@ -133,7 +133,7 @@ impl Simulation {
         link.session = Some(session);
         link.failed = false;
         let id = PathId(path as u32);
-        if anew {
+        if is_new_path {
             self.disk.remove_path(cx!(self), id);
             self.disk.add_path(cx!(self), id, self.infos[path].clone());
         } else {
@@ -143,7 +143,7 @@ impl Simulation {
 
     /// The target loses power, and with it its sessions, tasks and cache.
     fn power_loss(&mut self) -> Result<(), String> {
-        trace!(self, "the target loses its power");
+        trace!(self, "the target loses power");
         for path in 0..self.links.len() {
             let link = &mut self.links[path];
             for session in std::mem::take(&mut link.old).into_iter().chain(link.session) {
@@ -151,8 +151,8 @@ impl Simulation {
             }
         }
         self.crash()?;
-        for (id, asked) in &mut self.asked {
-            if let RequestKind::Flush(_, owed, ..) = asked {
+        for (id, kind) in &mut self.pending {
+            if let RequestKind::Flush(_, owed, ..) = kind {
                 let covered = |b: &&u64| self.answered.get(*b).is_some_and(|at| at < id);
                 owed.extend(self.owed.iter().filter(covered));
             }

@@ -94,7 +94,7 @@ impl ScriptedTarget {
     /// Accepts the connection that the session requests.
     pub fn connect(&mut self) {
         let conn = loop {
-            match self.s.poll_action().expect("a connection is wanted") {
+            match self.s.poll_action().expect("the session must request a connection") {
                 SessionAction::Connect { conn, .. } => break conn,
                 other => self.actions.push(other),
             }
@@ -129,7 +129,9 @@ impl ScriptedTarget {
     pub fn login(&mut self) {
         let mut negotiator = Negotiator::leading(Role::Target, NegotiationSettings::default());
         loop {
-            let [(RequestPdu::Login(p), data)] = &self.requests()[..] else { panic!("one Login Request") };
+            let [(RequestPdu::Login(p), data)] = &self.requests()[..] else {
+                panic!("expected one Login Request")
+            };
             let text =
                 Text::parse(data.clone(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused).unwrap();
             let mut out = TextWriter::new();
@@ -152,7 +154,7 @@ impl ScriptedTarget {
                 status: LoginStatus::Success,
                 data_len: 0,
             };
-            self.say(&ResponsePdu::Login(response), out.as_bytes());
+            self.send_pdu(&ResponsePdu::Login(response), out.as_bytes());
             if p.transit == Some(LoginStage::FullFeature) {
                 return;
             }
@@ -189,7 +191,7 @@ impl ScriptedTarget {
         out
     }
 
-    pub fn say(&mut self, pdu: &ResponsePdu, data: &[u8]) {
+    pub fn send_pdu(&mut self, pdu: &ResponsePdu, data: &[u8]) {
         self.feed(&wire(pdu, data));
     }
 
@@ -204,7 +206,7 @@ impl ScriptedTarget {
                 rest = &rest[k..];
                 n += k;
             }
-            assert!(n > 0, "no room to receive into");
+            assert!(n > 0, "the receive batch has no free space");
             near!(self, rx_done, self.conn, batch, n);
         }
         self.poll();
@@ -249,17 +251,17 @@ impl ScriptedTarget {
     }
 
     /// Returns the reason why the session was lost.
-    pub fn why(&mut self) -> String {
+    pub fn down_reason(&mut self) -> String {
         self.poll();
         let at = self.actions.iter().position(|a| matches!(a, SessionAction::Down { .. }));
         match at.map(|at| self.actions.remove(at)) {
             Some(SessionAction::Down { why }) => why,
-            _ => panic!("it is up: {:?}", self.actions),
+            _ => panic!("the session is still up: {:?}", self.actions),
         }
     }
 }
 
-pub fn room(len: usize) -> CommandData {
+pub fn read_buffer(len: usize) -> CommandData {
     CommandData::In(std::iter::once(Buf::zeroed(len)).collect())
 }
 

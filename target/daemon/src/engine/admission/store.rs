@@ -308,7 +308,7 @@ mod tests {
         // A file cannot replace a directory, so the write fails.
         fs::create_dir_all(dir.path().join("var/lib/plinth/gate.0.json/full")).unwrap();
         let e = store.close(&mut closing("c/4/12/17")).unwrap().wait(soon()).unwrap_err().to_string();
-        assert!(e.contains("could not be kept"), "{e}");
+        assert!(e.contains("could not write the table of fenced nodes"), "{e}");
         assert!(
             store.refuses(&"c/4/12/17".parse().unwrap()).is_some(),
             "the node must be refused although the write failed"

@@ -95,8 +95,8 @@ impl LoginDirectory for MockDirectory {
     }
     fn register_session(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome {
         let mut d = self.0.borrow_mut();
-        if let Some(place) = d.sessions.get(key) {
-            return RegisterOutcome::OnThread(place.thread);
+        if let Some(location) = d.sessions.get(key) {
+            return RegisterOutcome::OnThread(location.thread);
         }
         let tsih = d.next_tsih;
         d.next_tsih += 1;
@@ -200,7 +200,7 @@ impl Harness {
             let k = rest.len().min(batch.staging.len());
             batch.staging[..k].copy_from_slice(&rest[..k]);
             n += k;
-            assert!(n > 0, "no room to receive into");
+            assert!(n > 0, "the receive batch has no free space");
             wire.outbox.drain(..n);
             self.m.rx_done(cx!(self), id, batch, n);
             self.drain_tx(id);
@@ -260,8 +260,11 @@ impl Harness {
 
     /// Takes the next command that the state machine wants executed.
     pub fn executed(&mut self) -> (TaskId, u64, scsi::Command) {
-        let at =
-            self.actions.iter().position(|a| matches!(a, TargetAction::Execute { .. })).expect("a command");
+        let at = self
+            .actions
+            .iter()
+            .position(|a| matches!(a, TargetAction::Execute { .. }))
+            .expect("expected a command to execute");
         match self.actions.remove(at) {
             TargetAction::Execute { task, lun, command, .. } => (task, lun, command),
             _ => unreachable!(),
@@ -416,10 +419,10 @@ impl TestInitiator {
         data: &[u8],
     ) -> (LoginResponse, String) {
         self.send_login(w, stage, transit, data);
-        self.login_answer(w)
+        self.recv_login(w)
     }
 
-    pub fn login_answer(&mut self, w: &mut Harness) -> (LoginResponse, String) {
+    pub fn recv_login(&mut self, w: &mut Harness) -> (LoginResponse, String) {
         let (pdu, data) = self.recv(w);
         let ResponsePdu::Login(pdu) = pdu else { panic!("{pdu:?}") };
         if pdu.transit == Some(LoginStage::FullFeature) {
@@ -432,11 +435,12 @@ impl TestInitiator {
     pub fn login(&mut self, w: &mut Harness, extra: &[(&str, &str)]) -> String {
         let mut data = text(&NAMES);
         data.extend(text(extra));
-        let (pdu, answer) = self.login_step(w, LoginStage::Operational, Some(LoginStage::FullFeature), &data);
+        let (pdu, response_text) =
+            self.login_step(w, LoginStage::Operational, Some(LoginStage::FullFeature), &data);
         assert_eq!(pdu.status, LoginStatus::Success);
         if pdu.transit.is_none() {
             // Accept the target's proposals.
-            let proposals: Vec<(&str, &str)> = answer
+            let proposals: Vec<(&str, &str)> = response_text
                 .split('\0')
                 .filter_map(|p| p.split_once('='))
                 .filter(|(k, _)| !extra.iter().any(|(e, _)| e == k) && !DECLARED.contains(k))
@@ -447,7 +451,7 @@ impl TestInitiator {
         }
         self.header_digest = extra.contains(&("HeaderDigest", "CRC32C"));
         self.data_digest = extra.contains(&("DataDigest", "CRC32C"));
-        answer
+        response_text
     }
 
     /// The next PDU from the target.
@@ -459,7 +463,7 @@ impl TestInitiator {
         let login = bhs[0] & 0x3f == Opcode::LoginResponse as u8;
         let (hd, dd) = (self.header_digest && !login, self.data_digest && !login);
         let len = frame.wire_len(hd, dd);
-        assert!(inbox.len() >= len, "half a PDU");
+        assert!(inbox.len() >= len, "incomplete PDU");
         let bytes: Vec<u8> = inbox.drain(..len).collect();
         let mut at = BHS_LEN;
         if hd {
@@ -472,7 +476,7 @@ impl TestInitiator {
             crc.update(&bytes[at..len - 4]);
             assert_eq!(crc.finish(), bytes[len - 4..]);
         }
-        let pdu = ResponsePdu::parse(&bhs).expect("a PDU that parses");
+        let pdu = ResponsePdu::parse(&bhs).expect("the target must send a valid PDU");
         let sn = u32::from_be_bytes(bhs[24..28].try_into().unwrap());
         let takes = match &pdu {
             ResponsePdu::R2t(_) => false,
@@ -492,7 +496,7 @@ impl TestInitiator {
     }
 
     pub fn recv(&mut self, w: &mut Harness) -> (ResponsePdu, Vec<u8>) {
-        self.try_recv(w).expect("a PDU")
+        self.try_recv(w).expect("expected a PDU")
     }
 
     pub fn silent(&self, w: &Harness) -> bool {
