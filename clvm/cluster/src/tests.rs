@@ -33,21 +33,21 @@ enum ChangePhase {
 }
 
 struct SimNode {
-    machine: Broadcaster,
+    broadcaster: Broadcaster,
     inbox: VecDeque<GroupEvent>,
     /// The metadata seqno of the node's tables, if its volumes are active. `waits` is set while I/O is suspended.
     table: Option<u32>,
     waits: bool,
     change: Option<ChangePhase>,
     /// The node no longer receives events, and does not know it.
-    is_lost: bool,
+    has_failed: bool,
 }
 
 struct Simulation {
     random: SeededRandom,
-    wrong: Mutation,
+    mutation: Mutation,
     nodes: BTreeMap<NodeId, SimNode>,
-    lives: BTreeMap<NodeId, u64>,
+    incarnations: BTreeMap<NodeId, u64>,
     place: u64,
     /// The seqno of the metadata on disk.
     seqno: u32,
@@ -58,61 +58,64 @@ struct Simulation {
 }
 
 impl Simulation {
-    fn life(&self, node: NodeId) -> NodeIncarnation {
+    fn incarnation(&self, node: NodeId) -> NodeIncarnation {
         NodeIncarnation {
             cluster: "c".into(),
             node,
-            incarnation: Incarnation(self.lives[&node]),
+            incarnation: Incarnation(self.incarnations[&node]),
             epoch: Epoch(self.place),
         }
     }
 
-    fn tell(&mut self, news: &GroupEvent) {
-        self.nodes.values_mut().filter(|n| !n.is_lost).for_each(|node| node.inbox.push_back(news.clone()));
+    fn deliver(&mut self, event: &GroupEvent) {
+        self.nodes
+            .values_mut()
+            .filter(|n| !n.has_failed)
+            .for_each(|node| node.inbox.push_back(event.clone()));
     }
 
     fn members(&mut self, joined: Vec<NodeIncarnation>, left: Vec<NodeId>) {
         self.place += 1;
-        let all = self.nodes.iter().filter(|(_, n)| !n.is_lost).map(|(id, _)| *id).collect();
-        let lost = self.nodes.iter().filter(|(_, n)| n.is_lost).map(|(id, _)| *id).collect::<Vec<_>>();
-        let feared = lost.into_iter().map(|id| self.life(id)).collect();
-        self.tell(&GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared }));
+        let all = self.nodes.iter().filter(|(_, n)| !n.has_failed).map(|(id, _)| *id).collect();
+        let lost = self.nodes.iter().filter(|(_, n)| n.has_failed).map(|(id, _)| *id).collect::<Vec<_>>();
+        let feared = lost.into_iter().map(|id| self.incarnation(id)).collect();
+        self.deliver(&GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared }));
     }
 
     fn start(&mut self, id: NodeId) {
-        *self.lives.entry(id).or_default() += 1;
-        let machine = Broadcaster::new(id, self.lives[&id]);
+        *self.incarnations.entry(id).or_default() += 1;
+        let broadcaster = Broadcaster::new(id, self.incarnations[&id]);
         let node = SimNode {
-            machine,
+            broadcaster,
             inbox: VecDeque::new(),
             table: None,
             waits: false,
             change: None,
-            is_lost: false,
+            has_failed: false,
         };
         self.nodes.insert(id, node);
-        let life = self.life(id);
-        self.members(vec![life.clone()], Vec::new());
+        let incarnation = self.incarnation(id);
+        self.members(vec![incarnation.clone()], Vec::new());
         self.nodes
             .get_mut(&id)
             .unwrap()
             .inbox
-            .push_back(GroupEvent::Active { life, epoch: Epoch(self.place) });
+            .push_back(GroupEvent::Active { life: incarnation, epoch: Epoch(self.place) });
     }
 
     fn lose(&mut self, id: NodeId) {
-        self.nodes.get_mut(&id).unwrap().is_lost = true;
+        self.nodes.get_mut(&id).unwrap().has_failed = true;
         self.members(Vec::new(), vec![id]);
-        if self.wrong == Mutation::Unfenced {
-            self.tell(&GroupEvent::Harmless(self.life(id)));
+        if self.mutation == Mutation::Unfenced {
+            self.deliver(&GroupEvent::Harmless(self.incarnation(id)));
         }
     }
 
     fn fence(&mut self, id: NodeId) {
-        let life = self.life(id);
+        let incarnation = self.incarnation(id);
         self.nodes.remove(&id);
-        if self.wrong != Mutation::Unfenced {
-            self.tell(&GroupEvent::Harmless(life));
+        if self.mutation != Mutation::Unfenced {
+            self.deliver(&GroupEvent::Harmless(incarnation));
         }
         if self.lock == Some(id) {
             self.lock = None;
@@ -123,13 +126,13 @@ impl Simulation {
     fn request(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
         if let Some(table) = node.table.filter(|_| !node.waits) {
-            assert_eq!(table, self.seqno, "node {id} writes to extents that are another volume's");
+            assert_eq!(table, self.seqno, "node {id} writes to extents that belong to another volume");
             self.requests += 1;
         }
     }
 
     fn ask(&mut self, id: NodeId, task: &VolumeTask) -> Option<u64> {
-        let (number, act) = self.nodes.get_mut(&id).unwrap().machine.ask(task).ok()?;
+        let (number, act) = self.nodes.get_mut(&id).unwrap().broadcaster.ask(task).ok()?;
         self.act(id, act);
         Some(number)
     }
@@ -137,34 +140,36 @@ impl Simulation {
     fn act(&mut self, id: NodeId, act: BroadcastAction) {
         let node = self.nodes.get_mut(&id).unwrap();
         match act {
-            BroadcastAction::Send(_) if node.is_lost => {}
-            BroadcastAction::Send(bytes) => self.tell(&GroupEvent::Message { from: id, bytes: bytes.into() }),
-            BroadcastAction::RunTask(asker, task) => {
+            BroadcastAction::Send(_) if node.has_failed => {}
+            BroadcastAction::Send(bytes) => {
+                self.deliver(&GroupEvent::Message { from: id, bytes: bytes.into() });
+            }
+            BroadcastAction::RunTask(requester, task) => {
                 match task {
                     VolumeTask::Suspend { .. } => node.waits = true,
                     _ => {
                         (node.table, node.waits) = (node.table.map(|_| self.seqno), false);
                     }
                 }
-                let answer = asker.and_then(|asker| node.machine.done(asker, Ok(())));
-                if let Some(answer) = answer {
-                    self.act(id, answer);
+                let reply = requester.and_then(|requester| node.broadcaster.done(requester, Ok(())));
+                if let Some(reply) = reply {
+                    self.act(id, reply);
                 }
             }
             BroadcastAction::Answered(number, node_errors) => {
                 let is_ok = node_errors.is_empty();
                 match node.change {
-                    Some(ChangePhase::Suspends(asked)) if asked == number => {
+                    Some(ChangePhase::Suspends(pending)) if pending == number => {
                         node.change = is_ok.then_some(ChangePhase::Writes);
                     }
-                    Some(ChangePhase::Reloads(asked)) if asked == number => {
+                    Some(ChangePhase::Reloads(pending)) if pending == number => {
                         node.change = None;
                         if is_ok {
                             self.changes += 1;
                             self.changed(id);
                         }
                     }
-                    change => panic!("an answer to {number} in {change:?}"),
+                    change => panic!("unexpected reply to request {number} in phase {change:?}"),
                 }
             }
             BroadcastAction::GiveUp(_) => (node.table, node.waits) = (None, false),
@@ -177,7 +182,7 @@ impl Simulation {
         for (other, node) in &self.nodes {
             assert!(
                 node.table.is_none_or(|table| table == self.seqno),
-                "node {other} has not heard of the change"
+                "node {other} was not notified of the change"
             );
         }
     }
@@ -186,14 +191,14 @@ impl Simulation {
     fn change(&mut self, id: NodeId) {
         let group = || "g".to_owned();
         match self.nodes[&id].change {
-            None if self.lock.is_none() && !self.nodes[&id].is_lost => {
+            None if self.lock.is_none() && !self.nodes[&id].has_failed => {
                 // Activation builds the tables from the metadata on disk, under the lock.
                 if self.nodes[&id].table.is_none() {
                     let node = self.nodes.get_mut(&id).unwrap();
                     node.table = node.inbox.is_empty().then_some(self.seqno);
                     return;
                 }
-                let change = match self.wrong {
+                let change = match self.mutation {
                     Mutation::Unasked => Some(ChangePhase::Writes),
                     _ => self
                         .ask(id, &VolumeTask::Suspend { group: group(), volumes: Vec::new() })
@@ -206,7 +211,7 @@ impl Simulation {
                 self.seqno += 1;
                 let change = self.ask(id, &VolumeTask::Reload { group: group() }).map(ChangePhase::Reloads);
                 self.nodes.get_mut(&id).unwrap().change = change;
-                if self.wrong == Mutation::Early {
+                if self.mutation == Mutation::Early {
                     self.changed(id);
                 }
             }
@@ -215,18 +220,18 @@ impl Simulation {
     }
 
     fn hear(&mut self, id: NodeId) {
-        let Some(news) = self.nodes.get_mut(&id).and_then(|node| node.inbox.pop_front()) else { return };
-        let acts = self.nodes.get_mut(&id).unwrap().machine.hear(&news);
+        let Some(event) = self.nodes.get_mut(&id).and_then(|node| node.inbox.pop_front()) else { return };
+        let acts = self.nodes.get_mut(&id).unwrap().broadcaster.hear(&event);
         acts.into_iter().for_each(|act| self.act(id, act));
     }
 }
 
-fn run(seed: u64, wrong: Mutation) -> Simulation {
+fn run(seed: u64, mutation: Mutation) -> Simulation {
     let mut world = Simulation {
         random: SeededRandom::new(seed),
-        wrong,
+        mutation,
         nodes: BTreeMap::new(),
-        lives: BTreeMap::new(),
+        incarnations: BTreeMap::new(),
         place: 0,
         seqno: 1,
         lock: None,
@@ -237,7 +242,7 @@ fn run(seed: u64, wrong: Mutation) -> Simulation {
     for _ in 0..3000 {
         let id = NodeId(world.random.below(NODES.into()) as u32 + 1);
         let dice = world.random.below(400);
-        match (world.nodes.get(&id).map(|node| node.is_lost), dice) {
+        match (world.nodes.get(&id).map(|node| node.has_failed), dice) {
             (None, 0..20) => world.start(id),
             (None, _) => {}
             (Some(true), 0..20) => world.fence(id),
@@ -248,7 +253,7 @@ fn run(seed: u64, wrong: Mutation) -> Simulation {
         }
     }
     // Run all pending work to completion.
-    let lost: Vec<NodeId> = world.nodes.iter().filter(|(_, n)| n.is_lost).map(|(id, _)| *id).collect();
+    let lost: Vec<NodeId> = world.nodes.iter().filter(|(_, n)| n.has_failed).map(|(id, _)| *id).collect();
     lost.into_iter().for_each(|id| world.fence(id));
     while world.nodes.values().any(|node| !node.inbox.is_empty() || node.change == Some(ChangePhase::Writes))
     {
@@ -260,7 +265,7 @@ fn run(seed: u64, wrong: Mutation) -> Simulation {
         }
     }
     for (id, node) in &world.nodes {
-        assert!(!node.waits && node.change.is_none(), "node {id} waits for ever: {:?}", node.change);
+        assert!(!node.waits && node.change.is_none(), "node {id} waits forever: {:?}", node.change);
     }
     world
 }
@@ -277,45 +282,48 @@ fn change_reaches_all_nodes_before_io_resumes() {
 
 #[test]
 fn simulator_detects_every_mutation() {
-    for wrong in [Mutation::Unfenced, Mutation::Unasked, Mutation::Early] {
-        assert!((0..300).any(|seed| catch_panic(|| run(seed, wrong)).is_err()), "{wrong:?}");
+    for mutation in [Mutation::Unfenced, Mutation::Unasked, Mutation::Early] {
+        assert!((0..300).any(|seed| catch_panic(|| run(seed, mutation)).is_err()), "{mutation:?}");
     }
 }
 
 #[test]
 fn evicted_node_is_notified_and_releases_its_volumes() {
-    let mut machine = Broadcaster::new(NodeId(1), 7);
+    let mut broadcaster = Broadcaster::new(NodeId(1), 7);
     let reload = || VolumeTask::Reload { group: "g".into() };
-    assert_eq!(machine.ask(&reload()), Err(BroadcastError::Inactive));
-    let life = NodeIncarnation {
+    assert_eq!(broadcaster.ask(&reload()), Err(BroadcastError::Inactive));
+    let incarnation = NodeIncarnation {
         cluster: "c".into(),
         node: NodeId(1),
         incarnation: Incarnation(1),
         epoch: Epoch(1),
     };
-    machine.hear(&GroupEvent::Active { life, epoch: Epoch(1) });
+    broadcaster.hear(&GroupEvent::Active { life: incarnation, epoch: Epoch(1) });
     let long = VolumeTask::Activate { group: "g".into(), volumes: vec!["v".repeat(127); 2000] };
-    assert_eq!(machine.ask(&long), Err(BroadcastError::TooLong));
-    let (number, _) = machine.ask(&reload()).unwrap();
-    let acts = machine.hear(&GroupEvent::Evicted { why: "it was fenced".into() });
-    let answer = BroadcastAction::Answered(number, vec![(NodeId(1), "it was fenced".into())]);
-    assert_eq!(acts, [answer, BroadcastAction::GiveUp("it was fenced".into())]);
-    assert_eq!(machine.ask(&reload()), Err(BroadcastError::Inactive));
+    assert_eq!(broadcaster.ask(&long), Err(BroadcastError::TooLong));
+    let (number, _) = broadcaster.ask(&reload()).unwrap();
+    let acts = broadcaster.hear(&GroupEvent::Evicted { why: "it was fenced".into() });
+    let reply = BroadcastAction::Answered(number, vec![(NodeId(1), "it was fenced".into())]);
+    assert_eq!(acts, [reply, BroadcastAction::GiveUp("it was fenced".into())]);
+    assert_eq!(broadcaster.ask(&reload()), Err(BroadcastError::Inactive));
     // A later release sends an unknown request.
-    let life = NodeIncarnation {
+    let incarnation = NodeIncarnation {
         cluster: "c".into(),
         node: NodeId(1),
         incarnation: Incarnation(2),
         epoch: Epoch(2),
     };
-    let members =
-        GroupMembers { all: vec![NodeId(1), NodeId(2)], joined: vec![life], ..GroupMembers::default() };
-    machine.hear(&GroupEvent::Members(members));
+    let members = GroupMembers {
+        all: vec![NodeId(1), NodeId(2)],
+        joined: vec![incarnation],
+        ..GroupMembers::default()
+    };
+    broadcaster.hear(&GroupEvent::Members(members));
     let new = message::BroadcastMessage::Request { start: 1, number: 1, task: vec![99] }.encode().unwrap();
-    let acts = machine.hear(&GroupEvent::Message { from: NodeId(2), bytes: new.into() });
+    let acts = broadcaster.hear(&GroupEvent::Message { from: NodeId(2), bytes: new.into() });
     assert!(matches!(&acts[..], [BroadcastAction::Send(_)]), "{acts:?}");
     assert_eq!(
-        machine.hear(&GroupEvent::Message { from: NodeId(2), bytes: vec![VERSION + 1, 0, 0].into() }),
+        broadcaster.hear(&GroupEvent::Message { from: NodeId(2), bytes: vec![VERSION + 1, 0, 0].into() }),
         []
     );
 }

@@ -17,14 +17,16 @@ struct TestHost(TestDir);
 
 impl TestHost {
     fn new() -> TestHost {
-        let folder = TestDir::new();
+        let test_dir = TestDir::new();
         for name in ["a", "b", "c"] {
-            let disk = std::fs::File::options().write(true).open(folder.put(&format!("disks/{name}"), ""));
+            let disk = std::fs::File::options().write(true).open(test_dir.put(&format!("disks/{name}"), ""));
             disk.unwrap().set_len(DISK_BYTES).unwrap();
         }
-        folder
-            .put("/etc/lvm/lvm.conf", format!("devices {{ scan = \"{}\" }}", folder.path("disks").display()));
-        TestHost(folder)
+        test_dir.put(
+            "/etc/lvm/lvm.conf",
+            format!("devices {{ scan = \"{}\" }}", test_dir.path("disks").display()),
+        );
+        TestHost(test_dir)
     }
 
     fn path(&self, disk: &str) -> std::path::PathBuf {
@@ -78,119 +80,118 @@ impl ControlHandler for RecordingDaemon {
 
 #[test]
 fn group_with_a_duplicate_pv_is_neither_changed_nor_activated() {
-    let machine = TestHost::new();
-    machine.ok("vgcreate vg @/b");
-    machine.ok("lvcreate -an -l1 -n home vg");
-    std::fs::copy(machine.path("b"), machine.path("a")).unwrap();
-    machine.refuses("lvcreate -an -l1 vg", "Cannot update VG vg while PVs appear on duplicate devices");
-    machine.refuses("vgextend vg @/c", "duplicate devices");
+    let host = TestHost::new();
+    host.ok("vgcreate vg @/b");
+    host.ok("lvcreate -an -l1 -n home vg");
+    std::fs::copy(host.path("b"), host.path("a")).unwrap();
+    host.refuses("lvcreate -an -l1 vg", "Cannot update VG vg while PVs appear on duplicate devices");
+    host.refuses("vgextend vg @/c", "duplicate devices");
     for disk in ["@/a", "@/b"] {
-        machine.refuses(&format!("pvcreate {disk}"), "without -ff");
-        machine.refuses(&format!("vgcreate other {disk}"), "with duplicates");
+        host.refuses(&format!("pvcreate {disk}"), "without -ff");
+        host.refuses(&format!("vgcreate other {disk}"), "with duplicates");
     }
     let server =
-        ControlServer::bind(&machine.0.root().join(control::SOCKET), Arc::<RecordingDaemon>::default())
-            .unwrap();
-    machine.refuses("vgchange -ay vg", "Cannot activate LVs in VG vg while PVs appear on duplicate devices");
-    machine.ok("vgchange -an vg");
-    machine.ok("vgchange -ay --devices @/b vg");
-    machine.ok("pvremove -ff -y @/a");
-    machine.ok("vgchange -ay vg");
+        ControlServer::bind(&host.0.root().join(control::SOCKET), Arc::<RecordingDaemon>::default()).unwrap();
+    host.refuses("vgchange -ay vg", "Cannot activate LVs in VG vg while PVs appear on duplicate devices");
+    host.ok("vgchange -an vg");
+    host.ok("vgchange -ay --devices @/b vg");
+    host.ok("pvremove -ff -y @/a");
+    host.ok("vgchange -ay vg");
     drop(server);
 }
 
 #[test]
 fn member_of_an_md_array_is_no_pv() {
     for superblock in [DISK_BYTES - 8192, DISK_BYTES - 65536] {
-        let machine = TestHost::new();
-        machine.ok("pvcreate -y --setphysicalvolumesize 15m @/a");
-        machine.ok("vgcreate vg @/a @/b");
-        machine.write("a", superblock, MD_MAGIC);
+        let host = TestHost::new();
+        host.ok("pvcreate -y --setphysicalvolumesize 15m @/a");
+        host.ok("vgcreate vg @/a @/b");
+        host.write("a", superblock, MD_MAGIC);
         // Inside a PV, an md superblock is part of a volume's data.
-        machine.write("b", superblock, MD_MAGIC);
-        assert_eq!(machine.ok("pvs --noheadings -o pv_name"), "@/b [unknown]");
-        machine.refuses("pvcreate @/a", "linux_raid_member signature detected");
+        host.write("b", superblock, MD_MAGIC);
+        assert_eq!(host.ok("pvs --noheadings -o pv_name"), "@/b [unknown]");
+        host.refuses("pvcreate @/a", "linux_raid_member signature detected");
         assert_eq!(
-            machine.ok("pvs --noheadings -o pv_name --config devices/md_component_detection=0"),
+            host.ok("pvs --noheadings -o pv_name --config devices/md_component_detection=0"),
             "@/a @/b"
         );
-        machine.ok("pvcreate -y @/a");
+        host.ok("pvcreate -y @/a");
     }
 }
 
 #[test]
 fn pv_of_an_invisible_group_is_not_free() {
-    let machine = TestHost::new();
-    machine.ok("pvcreate --metadatacopies 0 @/b");
-    machine.ok("vgcreate vg @/a @/b");
-    machine.ok("vgcreate other @/c");
-    std::fs::remove_file(machine.path("a")).unwrap();
+    let host = TestHost::new();
+    host.ok("pvcreate --metadatacopies 0 @/b");
+    host.ok("vgcreate vg @/a @/b");
+    host.ok("vgcreate other @/c");
+    std::fs::remove_file(host.path("a")).unwrap();
     for line in ["vgextend other @/b", "vgcreate third @/b", "pvremove @/b"] {
-        machine.refuses(line, "is used by a VG but its metadata is missing");
+        host.refuses(line, "is used by a VG but its metadata is missing");
     }
-    machine.ok("pvremove -ff -y @/b");
-    machine.ok("vgextend other @/b");
+    host.ok("pvremove -ff -y @/b");
+    host.ok("vgextend other @/b");
 }
 
 #[test]
 fn disk_can_be_addressed_by_any_alias() {
-    let machine = TestHost::new();
-    std::os::unix::fs::symlink("a", machine.path("wwn-1")).unwrap();
-    std::os::unix::fs::symlink("b", machine.path("pci-0000:00:1f.2")).unwrap();
-    machine.ok("vgcreate vg @/wwn-1 @/a");
-    machine.ok("vgextend vg @/pci-0000:00:1f.2");
-    machine.ok("lvcreate -an -l1 -n home vg @/pci-0000:00:1f.2:1-2");
-    assert_eq!(machine.ok("lvs --noheadings -o devices"), "@/b(1)");
-    machine.ok("pvmove @/pci-0000:00:1f.2 @/../disks/a");
-    machine.ok("vgreduce vg @/pci-0000:00:1f.2");
-    assert_eq!(machine.ok("pvs --noheadings -o pv_name,vg_name @/wwn-1"), "@/a vg");
+    let host = TestHost::new();
+    std::os::unix::fs::symlink("a", host.path("wwn-1")).unwrap();
+    std::os::unix::fs::symlink("b", host.path("pci-0000:00:1f.2")).unwrap();
+    host.ok("vgcreate vg @/wwn-1 @/a");
+    host.ok("vgextend vg @/pci-0000:00:1f.2");
+    host.ok("lvcreate -an -l1 -n home vg @/pci-0000:00:1f.2:1-2");
+    assert_eq!(host.ok("lvs --noheadings -o devices"), "@/b(1)");
+    host.ok("pvmove @/pci-0000:00:1f.2 @/../disks/a");
+    host.ok("vgreduce vg @/pci-0000:00:1f.2");
+    assert_eq!(host.ok("pvs --noheadings -o pv_name,vg_name @/wwn-1"), "@/a vg");
 }
 
 #[test]
 fn devices_file_hides_other_disks_and_follows_a_renamed_one() {
-    let machine = TestHost::new();
-    machine.ok("vgcreate own @/a");
-    machine.ok("vgcreate guest @/b");
-    let uuid = machine.ok("pvs --noheadings -o pv_uuid @/a").replace('-', "");
-    let groups = || machine.ok("vgs --noheadings -o vg_name --config devices/use_devicesfile=1");
+    let host = TestHost::new();
+    host.ok("vgcreate own @/a");
+    host.ok("vgcreate guest @/b");
+    let uuid = host.ok("pvs --noheadings -o pv_uuid @/a").replace('-', "");
+    let groups = || host.ok("vgs --noheadings -o vg_name --config devices/use_devicesfile=1");
     assert_eq!(groups(), "guest own");
     for name in ["a", "b"] {
-        let name = machine.path(name).to_string_lossy().into_owned();
+        let name = host.path(name).to_string_lossy().into_owned();
         let entry = format!("VERSION=1.1.1\nIDTYPE=devname IDNAME={name} DEVNAME={name} PVID={uuid}\n");
-        machine.0.put("/etc/lvm/devices/system.devices", entry);
+        host.0.put("/etc/lvm/devices/system.devices", entry);
         assert_eq!(groups(), "own");
     }
-    machine.refuses("pvremove -ff -y --devicesfile system.devices @/b", "device is not in devices file");
-    machine.refuses("vgs --devicesfile missing.devices", "missing.devices");
+    host.refuses("pvremove -ff -y --devicesfile system.devices @/b", "device is not in devices file");
+    host.refuses("vgs --devicesfile missing.devices", "missing.devices");
 }
 
 #[test]
 fn refused_command_writes_no_label() {
-    let machine = TestHost::new();
-    machine.ok("vgcreate -p 1 vg @/a");
-    machine.write("b", 1080, b"\x53\xef");
-    machine.refuses("vgextend -y missing @/b", "not found");
-    machine.refuses("vgextend -y vg @/b", "vg");
-    machine.refuses("vgcreate -y -s 1g other @/b", "@/b");
-    machine.refuses("pvcreate -y --config global/metadata_read_only=1 @/b", "metadata_read_only");
+    let host = TestHost::new();
+    host.ok("vgcreate -p 1 vg @/a");
+    host.write("b", 1080, b"\x53\xef");
+    host.refuses("vgextend -y missing @/b", "not found");
+    host.refuses("vgextend -y vg @/b", "vg");
+    host.refuses("vgcreate -y -s 1g other @/b", "@/b");
+    host.refuses("pvcreate -y --config global/metadata_read_only=1 @/b", "metadata_read_only");
 }
 
 #[test]
 fn origin_and_snapshots_are_activated_and_deactivated_together() {
-    let machine = TestHost::new();
-    machine.ok("vgcreate vg @/a");
-    machine.ok("lvcreate -an -l1 -n home vg");
-    machine.ok("lvcreate -an -s -l1 -n before vg/home");
+    let host = TestHost::new();
+    host.ok("vgcreate vg @/a");
+    host.ok("lvcreate -an -l1 -n home vg");
+    host.ok("lvcreate -an -s -l1 -n before vg/home");
     let daemon = Arc::<RecordingDaemon>::default();
-    let _server = ControlServer::bind(&machine.0.root().join(control::SOCKET), daemon.clone()).unwrap();
-    machine.refuses("lvchange -an vg/before", "will also change its origin vg/home");
+    let _server = ControlServer::bind(&host.0.root().join(control::SOCKET), daemon.clone()).unwrap();
+    host.refuses("lvchange -an vg/before", "will also change its origin vg/home");
     for (line, op) in [
         ("lvchange -ay vg/home", api::Activate::NAME),
         ("lvchange -ay vg/before", api::Activate::NAME),
         ("lvchange -an vg/home", api::Deactivate::NAME),
         ("lvchange -y -an vg/before", api::Deactivate::NAME),
     ] {
-        machine.ok(line);
+        host.ok(line);
         let (_, body) =
             std::mem::take(&mut *lock(&daemon.0)).into_iter().find(|(asked, _)| asked == op).unwrap();
         let mut volumes: Vec<String> = serde_json::from_value(body["volumes"].clone()).unwrap();
@@ -201,14 +202,14 @@ fn origin_and_snapshots_are_activated_and_deactivated_together() {
 
 #[test]
 fn deactivation_fails_if_the_daemon_does_not_answer() {
-    let machine = TestHost::new();
-    machine.ok("vgcreate vg @/a");
-    machine.ok("lvcreate -an -l1 -n home vg");
-    let socket = machine.0.root().join(control::SOCKET);
+    let host = TestHost::new();
+    host.ok("vgcreate vg @/a");
+    host.ok("lvcreate -an -l1 -n home vg");
+    let socket = host.0.root().join(control::SOCKET);
     std::fs::create_dir_all(socket.parent().unwrap()).unwrap();
     let listener = std::os::unix::net::UnixListener::bind(socket).unwrap();
     std::thread::spawn(move || listener.incoming().for_each(drop));
     for line in ["lvchange -an vg/home", "vgchange -an"] {
-        machine.refuses(line, "Cannot deactivate volumes");
+        host.refuses(line, "Cannot deactivate volumes");
     }
 }

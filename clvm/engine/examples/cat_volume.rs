@@ -50,10 +50,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let devices: BTreeMap<String, String> = devices
         .filter_map(|(device, pv)| Some((pv.as_ref()?.label.uuid.to_string(), device.name().to_owned())))
         .collect();
-    let folder = std::env::temp_dir().join(format!("cat_volume.{}", std::process::id()));
+    let test_dir = std::env::temp_dir().join(format!("cat_volume.{}", std::process::id()));
     let registry = Arc::<Registry>::default();
-    let volumes = VolumeEngine::new(base::Root::new(&folder), Arc::clone(&registry), Arc::new(NoDaemon));
-    let wish = ActivateRequest {
+    let volumes = VolumeEngine::new(base::Root::new(&test_dir), Arc::clone(&registry), Arc::new(NoDaemon));
+    let request = ActivateRequest {
         group: group.clone(),
         volumes: vec![volume.clone()],
         devices,
@@ -61,10 +61,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         degraded: true,
         ..ActivateRequest::default()
     };
-    volumes.activate(&wish)?;
-    let told = volumes.list().into_iter().find(|active| active.name == *volume);
-    eprintln!("{:?}", told.map(|active| (active.sync, active.data, active.trouble)));
-    let device = registry.get(&format!("/dev/{group}/{volume}")).ok_or("it is not there")?;
+    volumes.activate(&request)?;
+    let active_volume = volumes.list().into_iter().find(|active| active.name == *volume);
+    eprintln!("{:?}", active_volume.map(|active| (active.sync, active.data, active.trouble)));
+    let device = registry.get(&format!("/dev/{group}/{volume}")).ok_or("the volume has no device")?;
     let user = BlockingDevice::open(device)?;
     let (mut at, size) = (0, user.geometry().size_bytes);
     while at < size {
@@ -74,6 +74,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     drop(user);
     volumes.stop();
-    std::fs::remove_dir_all(&folder)?;
+    std::fs::remove_dir_all(&test_dir)?;
     Ok(())
 }

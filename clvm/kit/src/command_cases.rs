@@ -17,10 +17,10 @@ pub struct CommandCase {
 
 impl CommandCase {
     /// Returns the disks after this case's setup. `first` holds the disks after [`COMMON_SETUP`].
-    pub fn disks(&self, machine: &SimHost, first: &[DiskImage]) -> Vec<DiskImage> {
+    pub fn disks(&self, host: &SimHost, first: &[DiskImage]) -> Vec<DiskImage> {
         let Some((last, others)) = self.before.split_last() else { return first.to_vec() };
-        let old = machine.after(first.to_vec(), others);
-        let mut disks = machine.after(old.clone(), &[*last]);
+        let old = host.after(first.to_vec(), others);
+        let mut disks = host.after(old.clone(), &[*last]);
         if let Some(away) = self.away {
             disks[away] = old[away].clone();
         }

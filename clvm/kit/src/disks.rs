@@ -63,20 +63,22 @@ pub(crate) struct DiskSet {
 
 /// A disk that records its writes.
 pub struct RecordingDisk {
-    pub(crate) shelf: Arc<Mutex<DiskSet>>,
-    pub(crate) place: usize,
+    pub(crate) disk_set: Arc<Mutex<DiskSet>>,
+    pub(crate) index: usize,
     pub(crate) name: String,
     pub(crate) size_bytes: u64,
 }
 
 impl RecordingDisk {
-    fn shelf(&self) -> MutexGuard<'_, DiskSet> {
-        self.shelf.lock().unwrap_or_else(PoisonError::into_inner)
+    fn disk_set(&self) -> MutexGuard<'_, DiskSet> {
+        self.disk_set.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn check(&self, offset: u64, bytes: usize) -> io::Result<()> {
-        let is_there = offset.checked_add(bytes as u64).is_some_and(|end| end <= self.size_bytes);
-        is_there.then_some(()).ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "beyond the end"))
+        let is_in_range = offset.checked_add(bytes as u64).is_some_and(|end| end <= self.size_bytes);
+        is_in_range
+            .then_some(())
+            .ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "I/O beyond the end of the disk"))
     }
 }
 
@@ -91,14 +93,14 @@ impl Device for RecordingDisk {
 
     fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
         self.check(offset, bytes.len())?;
-        self.shelf().images[self.place].read(offset, bytes);
+        self.disk_set().images[self.index].read(offset, bytes);
         Ok(())
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.check(offset, bytes.len())?;
-        let mut shelf = self.shelf();
-        let image = &mut shelf.images[self.place];
+        let mut disk_set = self.disk_set();
+        let image = &mut disk_set.images[self.index];
         let (first, last) = (offset / SECTOR, (offset + bytes.len() as u64).div_ceil(SECTOR));
         // Like the kernel, complete a partial sector with a read-modify-write.
         let mut whole = vec![0; ((last - first) * SECTOR) as usize];
@@ -108,12 +110,12 @@ impl Device for RecordingDisk {
         let sectors: Vec<(u64, Sector)> =
             (first..last).zip(whole.chunks(SECTOR as usize).map(Sector::from)).collect();
         sectors.iter().for_each(|(number, bytes)| image.put(*number, bytes));
-        shelf.events.push(DiskEvent::Write(self.place, sectors));
+        disk_set.events.push(DiskEvent::Write(self.index, sectors));
         Ok(())
     }
 
     fn flush(&self) -> io::Result<()> {
-        self.shelf().events.push(DiskEvent::Flush(self.place));
+        self.disk_set().events.push(DiskEvent::Flush(self.index));
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use crate::disks::{DiskEvent, DiskImage, DiskSet, RecordingDisk};
 
 /// A simulated host with in-memory disks.
 pub struct SimHost {
-    folder: TestDir,
+    test_dir: TestDir,
     names: Vec<String>,
     size_bytes: u64,
 }
@@ -33,10 +33,10 @@ pub struct CommandOutcome {
 impl SimHost {
     /// Creates a host with `disks` disks.
     pub fn new(disks: usize, size_bytes: u64) -> SimHost {
-        let folder = TestDir::new();
+        let test_dir = TestDir::new();
         let disk = |number| {
             // The contents are in memory. The files exist only so that scans find the disks.
-            let path = folder.put(&format!("disks/{number}"), "");
+            let path = test_dir.put(&format!("disks/{number}"), "");
             let file = std::fs::File::options().write(true).open(&path);
             file.and_then(|file| file.set_len(size_bytes))
                 .unwrap_or_else(|e| panic!("{}: {e}", path.display()));
@@ -45,10 +45,10 @@ impl SimHost {
         let names = (0..disks).map(disk).collect();
         let conf = format!(
             "devices {{ scan = [ \"{}\" ] }}\nbackup {{ backup = 0 archive = 0 }}\n",
-            folder.path("disks").display()
+            test_dir.path("disks").display()
         );
-        folder.put("/etc/lvm/lvm.conf", conf);
-        SimHost { folder, names, size_bytes }
+        test_dir.put("/etc/lvm/lvm.conf", conf);
+        SimHost { test_dir, names, size_bytes }
     }
 
     /// Returns empty disks.
@@ -61,29 +61,30 @@ impl SimHost {
         &self.names[disk]
     }
 
-    fn disk(&self, shelf: &Arc<Mutex<DiskSet>>, place: usize) -> Arc<dyn Device> {
-        let (shelf, name) = (shelf.clone(), self.names[place].clone());
-        Arc::new(RecordingDisk { shelf, place, name, size_bytes: self.size_bytes })
+    fn disk(&self, disk_set: &Arc<Mutex<DiskSet>>, index: usize) -> Arc<dyn Device> {
+        let (disk_set, name) = (disk_set.clone(), self.names[index].clone());
+        Arc::new(RecordingDisk { disk_set, index, name, size_bytes: self.size_bytes })
     }
 
     /// Runs a command line. `%0` is the first disk, and `%file` is a file that persists between commands.
     pub fn run(&self, disks: &[DiskImage], line: &str) -> CommandOutcome {
-        let file = self.folder.path("file").to_string_lossy().into_owned();
+        let file = self.test_dir.path("file").to_string_lossy().into_owned();
         let word = |word: &str| {
             let named = self.names.iter().enumerate();
             named.fold(word.replace("%file", &file), |word, (at, name)| word.replace(&format!("%{at}"), name))
         };
         let words: Vec<String> = line.split_whitespace().map(word).collect();
-        let shelf = Arc::new(Mutex::new(DiskSet { images: disks.to_vec(), events: Vec::new() }));
-        let all: Vec<Arc<dyn Device>> = (0..self.names.len()).map(|place| self.disk(&shelf, place)).collect();
+        let disk_set = Arc::new(Mutex::new(DiskSet { images: disks.to_vec(), events: Vec::new() }));
+        let all: Vec<Arc<dyn Device>> =
+            (0..self.names.len()).map(|index| self.disk(&disk_set, index)).collect();
         let open = move |path: &std::path::Path| {
             let known = all.iter().find(|disk| path == std::path::Path::new(disk.name()));
             known.cloned().ok_or_else(|| std::io::ErrorKind::NotFound.into())
         };
         let (code, out, err) =
-            Terminal::capture(self.folder.root(), "", |t| clvm_ctl::run_on(&open, &words, t));
-        let shelf = std::mem::take(&mut *shelf.lock().unwrap_or_else(PoisonError::into_inner));
-        CommandOutcome { code, said: format!("{out}{err}"), disks: shelf.images, events: shelf.events }
+            Terminal::capture(self.test_dir.root(), "", |t| clvm_ctl::run_on(&open, &words, t));
+        let disk_set = std::mem::take(&mut *disk_set.lock().unwrap_or_else(PoisonError::into_inner));
+        CommandOutcome { code, said: format!("{out}{err}"), disks: disk_set.images, events: disk_set.events }
     }
 
     /// Runs command lines that must all succeed, and returns the resulting disks.
@@ -97,8 +98,8 @@ impl SimHost {
 
     /// Scans the disks.
     pub fn look(&self, disks: &[DiskImage]) -> ScanResult {
-        let shelf = Arc::new(Mutex::new(DiskSet { images: disks.to_vec(), events: Vec::new() }));
-        look((0..disks.len()).map(|place| self.disk(&shelf, place)).collect(), DEVICE_SCAN_TIMEOUT)
+        let disk_set = Arc::new(Mutex::new(DiskSet { images: disks.to_vec(), events: Vec::new() }));
+        look((0..disks.len()).map(|index| self.disk(&disk_set, index)).collect(), DEVICE_SCAN_TIMEOUT)
     }
 }
 

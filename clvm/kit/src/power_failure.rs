@@ -20,40 +20,40 @@ pub enum SurvivingWrites {
     Some,
 }
 
-/// Simulates a power failure after each write in `events`. `see` receives the number of the write, which unflushed writes
+/// Simulates a power failure after each write in `events`. `check` receives the number of the write, which unflushed writes
 /// survived, and the disks.
 pub fn power_cuts(
     before: &[DiskImage],
     events: &[DiskEvent],
     random: &mut dyn Entropy,
-    mut see: impl FnMut(usize, SurvivingWrites, &[DiskImage]),
+    mut check: impl FnMut(usize, SurvivingWrites, &[DiskImage]),
 ) {
     let mut durable = before.to_vec();
-    let mut loose: Vec<(usize, u64, &std::sync::Arc<[u8]>)> = Vec::new();
+    let mut unflushed: Vec<(usize, u64, &std::sync::Arc<[u8]>)> = Vec::new();
     let mut number = 0;
     for event in events {
         let (disk, sectors) = match event {
             DiskEvent::Write(disk, sectors) => (*disk, sectors),
             DiskEvent::Flush(disk) => {
-                loose.iter().filter(|one| one.0 == *disk).for_each(|(at, n, b)| durable[*at].put(*n, b));
-                loose.retain(|one| one.0 != *disk);
+                unflushed.iter().filter(|one| one.0 == *disk).for_each(|(at, n, b)| durable[*at].put(*n, b));
+                unflushed.retain(|one| one.0 != *disk);
                 continue;
             }
         };
-        let older = loose.len();
-        loose.extend(sectors.iter().map(|(number, bytes)| (disk, *number, bytes)));
-        let mut cut = |left: SurvivingWrites, is_there: &mut dyn FnMut(usize) -> bool| {
+        let older = unflushed.len();
+        unflushed.extend(sectors.iter().map(|(number, bytes)| (disk, *number, bytes)));
+        let mut cut = |left: SurvivingWrites, survives: &mut dyn FnMut(usize) -> bool| {
             let mut images = durable.clone();
-            let there = loose.iter().enumerate().filter(|(at, _)| is_there(*at));
-            there.for_each(|(_, (disk, number, bytes))| images[*disk].put(*number, bytes));
-            see(number, left, &images);
+            let survivors = unflushed.iter().enumerate().filter(|(at, _)| survives(*at));
+            survivors.for_each(|(_, (disk, number, bytes))| images[*disk].put(*number, bytes));
+            check(number, left, &images);
         };
         cut(SurvivingWrites::Nothing, &mut |_| false);
         cut(SurvivingWrites::Everything, &mut |_| true);
         if older > 0 {
             cut(SurvivingWrites::Last, &mut |at| at >= older);
         }
-        if loose.len() > 1 {
+        if unflushed.len() > 1 {
             (0..RANDOM_SUBSETS)
                 .for_each(|_| cut(SurvivingWrites::Some, &mut |_| random.next_u64().is_multiple_of(2)));
         }

@@ -22,49 +22,53 @@ fn pvs(looked: &ScanResult) -> Vec<Option<Uuid>> {
 }
 
 /// Runs the commands that an administrator would run next, on the disks as a power cut left them.
-fn go_on(machine: &SimHost, disks: &[DiskImage], found: &[VolumeGroup], line: &str, is_old: bool) {
+fn run_next_commands(host: &SimHost, disks: &[DiskImage], found: &[VolumeGroup], line: &str, is_old: bool) {
     let mut next = disks.to_vec();
     for group in found {
         if group.flags.has(&Flags::EXPORTED) {
-            next = machine.after(next, &[&format!("vgimport {}", group.name)]);
+            next = host.after(next, &[&format!("vgimport {}", group.name)]);
         }
         if group.lvs.iter().any(|lv| lv.name == "pvmove0") {
-            next = machine.after(next, &["pvmove --abort"]);
+            next = host.after(next, &["pvmove --abort"]);
         }
-        next = machine.after(next, &[&format!("vgchange --addtag next {}", group.name)]);
+        next = host.after(next, &[&format!("vgchange --addtag next {}", group.name)]);
         // PVs that were being removed become free once `vgck --updatemetadata` confirms their removal.
-        let has_outcast = |found: &AssembledGroup| {
+        let has_removed_pv = |found: &AssembledGroup| {
             found.findings.iter().any(|finding| finding.what == AreaFault::RemovedPv)
         };
-        if machine.look(&next).survey.groups.iter().any(has_outcast) {
-            next = machine.after(next, &[&format!("vgck --updatemetadata {}", group.name)]);
+        if host.look(&next).survey.groups.iter().any(has_removed_pv) {
+            next = host.after(next, &[&format!("vgck --updatemetadata {}", group.name)]);
         }
     }
-    let looked = machine.look(&next);
+    let looked = host.look(&next);
     for left in &looked.survey.groups {
         assert!(left.findings.is_empty(), "{line}: the next change left {:?}", left.findings);
     }
     assert_eq!(looked.survey.groups.len(), found.len());
     let is_lost = |pv: &&FoundPv| pv.label.is_used() == Some(true) && looked.owner(pv.label.uuid).is_none();
-    assert_eq!(looked.found.iter().flatten().find(is_lost), None, "{line}: nobody can take that PV");
+    assert_eq!(
+        looked.found.iter().flatten().find(is_lost),
+        None,
+        "{line}: the PV is marked as used, but belongs to no VG"
+    );
     if is_old {
         // An administrator who saw no result repeats the command.
-        let again = machine.run(disks, line);
-        assert_eq!(again.code, 0, "{line}, once more: {}", again.said);
+        let again = host.run(disks, line);
+        assert_eq!(again.code, 0, "{line}, repeated: {}", again.said);
     }
 }
 
-fn cut(machine: &SimHost, first: &[DiskImage], case: &CommandCase, random: &mut SeededRandom) -> usize {
+fn cut(host: &SimHost, first: &[DiskImage], case: &CommandCase, random: &mut SeededRandom) -> usize {
     let line = case.line;
-    let disks = case.disks(machine, first);
-    let ran = machine.run(&disks, line);
+    let disks = case.disks(host, first);
+    let ran = host.run(&disks, line);
     assert_eq!(ran.code, 0, "{line}: {}", ran.said);
-    let before = machine.look(&disks);
-    let (old, new) = (groups(&before), groups(&machine.look(&ran.disks)));
+    let before = host.look(&disks);
+    let (old, new) = (groups(&before), groups(&host.look(&ran.disks)));
     let mut between: Vec<Vec<VolumeGroup>> = Vec::new();
     let mut cuts = 0;
     power_cuts(&disks, &ran.events, random, |number, left, disks| {
-        let looked = machine.look(disks);
+        let looked = host.look(disks);
         assert!(looked.survey.lost.is_empty(), "{line}, write {number}, {left:?}: {:?}", looked.survey.lost);
         let found = groups(&looked);
         if found != old && found != new && !between.contains(&found) {
@@ -77,7 +81,7 @@ fn cut(machine: &SimHost, first: &[DiskImage], case: &CommandCase, random: &mut 
         // States without the last write were already checked after the previous write.
         if matches!(left, SurvivingWrites::Everything | SurvivingWrites::Last) {
             let is_old = found == old && pvs(&looked) == pvs(&before);
-            go_on(machine, disks, &found, line, is_old);
+            run_next_commands(host, disks, &found, line, is_old);
         }
         cuts += 1;
     });
@@ -87,14 +91,14 @@ fn cut(machine: &SimHost, first: &[DiskImage], case: &CommandCase, random: &mut 
 
 #[test]
 fn power_cut_during_any_command_leaves_old_or_new_state() {
-    let machine = SimHost::new(DISKS, DISK_BYTES);
-    let first = machine.after(machine.blank(), COMMON_SETUP);
+    let host = SimHost::new(DISKS, DISK_BYTES);
+    let first = host.after(host.blank(), COMMON_SETUP);
     let mut random = SeededRandom::new(1);
     let wanted = std::env::var("LINE").unwrap_or_default();
     let mut failed = Vec::new();
     for case in COMMAND_CASES.iter().filter(|case| case.line.contains(&wanted)) {
-        if let Err(words) = world::catch_panic(|| cut(&machine, &first, case, &mut random)) {
-            failed.push(format!("after {:?}: {words}", case.before));
+        if let Err(message) = world::catch_panic(|| cut(&host, &first, case, &mut random)) {
+            failed.push(format!("after {:?}: {message}", case.before));
         }
     }
     assert!(failed.is_empty(), "{}", failed.join("\n\n"));
@@ -106,7 +110,7 @@ fn every_writing_command_has_power_cut_case() {
         let is_cut = COMMAND_CASES.iter().any(|case| case.line.split(' ').next() == Some(name));
         assert!(
             is_cut != READ_ONLY_COMMANDS.contains(&name),
-            "{name} writes to disks, or is named among those that do not"
+            "{name} must be in exactly one of COMMAND_CASES and READ_ONLY_COMMANDS"
         );
     }
 }

@@ -22,7 +22,7 @@ impl CompletionHandler for Sink {
 
 /// Returns this thread's CPU time in nanoseconds, which excludes other load on the host.
 fn spent() -> u64 {
-    let times = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a kernel that counts");
+    let times = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a kernel with schedstat");
     times.split(' ').next().and_then(|spent| spent.parse().ok()).expect("a number")
 }
 
@@ -37,7 +37,7 @@ fn measure(what: &str, device: &dyn BlockDevice) {
         request.push_frame(Rc::clone(&sink) as Rc<dyn CompletionHandler>, 0);
         channel.submit(request);
         context.completions.run();
-        bufs = sink.0.take().expect("it is done").bufs;
+        bufs = sink.0.take().expect("the request has completed").bufs;
     }
     println!("{what:28} {:5} ns", (spent() - began) / ROUNDS);
 }
@@ -47,11 +47,11 @@ fn main() {
     let at = |offset| DeviceOffset { device: Arc::clone(&disk), offset };
     let volume =
         |parts: &[TableSegment]| MappedVolume::new(MappingTable::new(parts, false).expect("a table"));
-    measure("the device itself", &*disk);
+    measure("raw device", &*disk);
     measure("linear", &*volume(&[TableSegment { bytes: SIZE, kind: SegmentTarget::Linear(at(0)) }]));
     let part =
         |n: u64| TableSegment { bytes: SIZE / 1024, kind: SegmentTarget::Linear(at(n * (SIZE / 1024))) };
-    measure("of 1024 parts", &*volume(&(0..1024).map(part).collect::<Vec<_>>()));
+    measure("1024 segments", &*volume(&(0..1024).map(part).collect::<Vec<_>>()));
     let stripes = vec![at(0), at(SIZE / 2)];
     measure(
         "striped",

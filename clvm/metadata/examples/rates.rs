@@ -33,7 +33,7 @@ fn group() -> VolumeGroup {
 
 /// Returns this thread's CPU time in nanoseconds, which excludes other load on the host.
 fn spent() -> u64 {
-    let times = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a kernel that counts");
+    let times = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a kernel with schedstat");
     times.split(' ').next().and_then(|spent| spent.parse().ok()).expect("a number")
 }
 
@@ -55,18 +55,18 @@ fn main() {
     let text = text_for(&group, &made, &[target]);
     println!("{LVS} LVs, {} bytes", text.len());
     measure("read: text to types, checked", || VolumeGroup::parse(&text).expect("a group"));
-    measure("change: a copy with one LV less", || {
+    measure("change: a copy without one LV", || {
         let mut next = group.clone();
         next.seqno += 1;
         next.lvs.swap_remove(5);
         next
     });
-    measure("backup: types to text with remarks", || {
+    measure("backup: types to text with comments", || {
         group.print(&made, TextFormat::Backup(LocalTime::default()))
     });
     measure("commit: types to text, checksum, writes", || {
-        let mut commit =
-            MetadataCommit::new(&text_for(&group, &made, &[target]), vec![target]).expect("room");
+        let mut commit = MetadataCommit::new(&text_for(&group, &made, &[target]), vec![target])
+            .expect("enough free space");
         [commit.next_step(), commit.next_step(), commit.next_step()]
     });
 }

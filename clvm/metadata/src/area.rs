@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(AreaHeader::decode(&bytes, &AREA), Ok(header));
         let elsewhere = Area { offset: 8192, ..AREA };
         let error = AreaHeader::decode(&bytes, &elsewhere).unwrap_err();
-        assert_eq!(error.to_string(), "the header says start 0x1000, expected 0x2000");
+        assert_eq!(error.to_string(), "metadata area header has start 0x1000, expected 0x2000");
         assert!(AreaHeader::decode(&[0; 512], &AREA).is_err());
     }
 
@@ -245,7 +245,11 @@ mod tests {
         let location = TextLocation::after(None, &AREA, (4, checksum(text)));
         assert_eq!(location.check(text), Ok(&b"abc"[..]));
         assert!(
-            location.check(b"abd\0").unwrap_err().to_string().starts_with("the text at 512 has checksum")
+            location
+                .check(b"abd\0")
+                .unwrap_err()
+                .to_string()
+                .starts_with("metadata text at offset 512 has checksum")
         );
     }
 }

@@ -21,7 +21,7 @@ const AREA: Area = Area { offset: 4096, bytes: 64 * SECTOR_BYTES };
 pub fn fuzz(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     for start in [0].into_iter().chain(text.match_indices('\n').map(|(at, _)| at + 1)).take(LINES_MAX) {
-        assert!(matches_grammar(&text[start..]), "the grammar reads otherwise at {start}");
+        assert!(matches_grammar(&text[start..]), "the fast path and the grammar disagree at {start}");
     }
     if let Ok(tree) = Section::parse(&text) {
         let printed = tree.print();
@@ -52,7 +52,7 @@ pub fn fuzz(input: &[u8]) {
         }
     }
     let again = AssembledGroups::of(&[scan(&disk)]);
-    assert_eq!(again.groups.first().map(|group| &group.group), Some(&next), "a commit was not made");
+    assert_eq!(again.groups.first().map(|group| &group.group), Some(&next), "the commit did not take effect");
 }
 
 fn scan(disk: &[u8]) -> Option<FoundPv> {
@@ -69,9 +69,9 @@ fn sealed(input: &[u8]) -> Vec<u8> {
     let (sector, text) =
         input.split_first().map_or((1, input), |(first, text)| (1 + u64::from(first % 63), text));
     let text: Arc<[u8]> = text.iter().copied().take(16_000).chain([0]).collect();
-    let place =
+    let location =
         TextLocation { offset: sector * SECTOR_BYTES, bytes: text.len() as u64, checksum: checksum(&text) };
-    let Ok(parts) = place.parts(&AREA) else { return disk };
+    let Ok(parts) = location.parts(&AREA) else { return disk };
     let mut rest = &text[..];
     for part in parts {
         let (now, later) = rest.split_at((part.end - part.start) as usize);
@@ -90,7 +90,7 @@ fn sealed(input: &[u8]) -> Vec<u8> {
         extension: None,
     };
     disk[512..1024].copy_from_slice(&label.encode());
-    let header = AreaHeader { committed: Some(place), ..AreaHeader::default() };
+    let header = AreaHeader { committed: Some(location), ..AreaHeader::default() };
     disk[4096..4608].copy_from_slice(&header.encode(&AREA));
     disk
 }

@@ -438,18 +438,18 @@ mod tests {
             put(&mut bytes, at, value);
             Label::decode(&sealed(bytes), 1).unwrap_err().to_string()
         };
-        assert_eq!(error_after(8, &[2]), "the label in sector 1 says sector 0x2, expected 0x1");
+        assert_eq!(error_after(8, &[2]), "the label in sector 1 has sector 0x2, expected 0x1");
         assert_eq!(
             error_after(20, &[0xff, 0xff]),
-            "the label in sector 1 says header offset 0xffff, expected 0x20"
+            "the label in sector 1 has header offset 0xffff, expected 0x20"
         );
-        assert!(error_after(32, &[0]).contains("no PV UUID"));
-        assert!(error_after(104, &[1]).contains("a metadata area of 1044480 bytes at 4097"));
-        assert!(error_after(112, &[0; 8]).contains("a metadata area of 0 bytes"));
+        assert!(error_after(32, &[0]).contains("an invalid PV UUID"));
+        assert!(error_after(104, &[1]).contains("an invalid metadata area of 1044480 bytes at offset 4097"));
+        assert!(error_after(112, &[0; 8]).contains("an invalid metadata area of 0 bytes"));
         assert!(error_after(72, &[1; 400]).contains("more than 8 data areas"));
         let mut torn = good;
         torn[100] ^= 1;
-        assert!(Label::decode(&torn, 1).unwrap_err().to_string().contains("says checksum"));
+        assert!(Label::decode(&torn, 1).unwrap_err().to_string().contains("has checksum"));
     }
 
     #[test]

@@ -19,8 +19,8 @@ pub fn fuzz(input: &[u8]) {
         StoreRequest::Read(at, _) if at >= SIZE => Err(IoError::at(IoErrorKind::OutOfRange, at)),
         StoreRequest::Read(at, len) => {
             let mut bytes = Buf::zeroed(len);
-            let there = input.get((at as usize).min(input.len())..).unwrap_or_default();
-            bytes.iter_mut().zip(there).for_each(|(out, byte)| *out = *byte);
+            let on_disk = input.get((at as usize).min(input.len())..).unwrap_or_default();
+            bytes.iter_mut().zip(on_disk).for_each(|(out, byte)| *out = *byte);
             Ok(bytes)
         }
         StoreRequest::Write(..) => Ok(Buf::zeroed(0)),

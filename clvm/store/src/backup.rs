@@ -360,8 +360,8 @@ mod tests {
     fn each_change_is_archived_and_old_archives_are_pruned() {
         let disks = Disks::new(&[16]);
         let group = disks.group("vg_x");
-        let conf =
-            LvmConf::read(disks.folder.root(), None, &["backup/retain_min=3 backup/retain_days=2"]).unwrap();
+        let conf = LvmConf::read(disks.test_dir.root(), None, &["backup/retain_min=3 backup/retain_days=2"])
+            .unwrap();
         let backups = MetadataBackups::of(&conf).unwrap();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
         let made = CreationInfo { time: now, ..made() };

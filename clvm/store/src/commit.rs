@@ -380,7 +380,7 @@ mod tests {
         disks.commit(&group, &more).unwrap();
         assert_eq!(used(&disks.look()), [true; 3]);
         let stale = disks.commit(&group, &more).unwrap_err().to_string();
-        assert_eq!(stale, "the group has seqno 2, and the change was made from 1: read it again");
+        assert_eq!(stale, "the VG has seqno 2, but the change is based on seqno 1; read it again");
         let less = reduce_group(&more, &pvs[0].device).unwrap();
         disks.commit(&more, &less).unwrap();
         let scan = disks.look();

@@ -99,8 +99,8 @@ mod tests {
             group = create(&group, &request, &mut context).unwrap();
         }
         let id = [group.uuid, group.lvs[0].uuid].map(|uuid| uuid.to_string().replace('-', "")).concat();
-        disks.folder.put("block/dm-0/dm/uuid", format!("LVM-{id}-real\n"));
-        let mapped = DeviceMapperLvs::read_from(&disks.folder.path("block"));
+        disks.test_dir.put("block/dm-0/dm/uuid", format!("LVM-{id}-real\n"));
+        let mapped = DeviceMapperLvs::read_from(&disks.test_dir.path("block"));
         let is_outdated = |next: &VolumeGroup| mapped.dm_volume_outdated_by(&group, Some(next)).is_some();
         for (index, expected) in [(0, true), (1, false)] {
             let name = &group.lvs[index].name;

@@ -95,11 +95,12 @@ mod tests {
     #[test]
     fn invalid_pattern_is_reported() {
         for (pattern, expected) in
-            [("x|a|", "begins with a"), ("a|a", "ends with |"), ("a|(|", ""), ("a", "followed")]
+            [("x|a|", "must start with a"), ("a|a", "must end with |"), ("a|(|", ""), ("a", "followed")]
         {
             let message = filter(&[pattern]).unwrap_err().to_string();
             assert!(
-                message.starts_with("devices/filter cannot be") && message.contains(expected),
+                message.starts_with(&format!("invalid value {pattern:?} for devices/filter: "))
+                    && message.contains(expected),
                 "{message}"
             );
         }

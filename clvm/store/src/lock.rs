@@ -249,7 +249,7 @@ mod tests {
             [take(&path, VgLockMode::Read, now).unwrap(), take(&path, VgLockMode::Read, now).unwrap()];
         let message = take(&path, VgLockMode::Write, now).unwrap_err().to_string();
         let pid = format!("V_vgx is locked by process {} (", std::process::id());
-        assert!(message.contains(&pid) && message.contains("), which runs for "), "{message}");
+        assert!(message.contains(&pid) && message.contains("), running for "), "{message}");
         drop(readers);
         let writer = take(&path, VgLockMode::Write, now).unwrap();
         assert!(matches!(take(&path, VgLockMode::Read, now), Err(LockError::Taken { .. })));

@@ -418,7 +418,7 @@ mod tests {
         assert_eq!(scanned.remarks.len(), CONCURRENT_SCANS_MAX + 3);
         assert_eq!(
             scanned.remarks[0].to_string(),
-            "Device /dev/hangs did not answer within 0 s and is passed over."
+            "Device /dev/hangs did not answer within 0 s and was skipped."
         );
         assert_eq!(scanned.named("vgx").count(), 1);
     }
@@ -442,7 +442,7 @@ mod tests {
     fn duplicate_pv_counts_once_and_absent_pv_is_marked_missing() {
         let disks = Disks::new(&[16, 16]);
         disks.group("vgx");
-        let copy = disks.folder.path("copy");
+        let copy = disks.test_dir.path("copy");
         std::fs::copy(disks.devices()[0].name(), &copy).unwrap();
         let mut devices = disks.devices();
         devices.truncate(1);

@@ -19,7 +19,7 @@ use crate::{Device, open};
 pub const MIB: u64 = 1 << 20;
 
 pub struct Disks {
-    pub folder: TestDir,
+    pub test_dir: TestDir,
     count: usize,
 }
 
@@ -35,10 +35,10 @@ pub fn text(group: &VolumeGroup) -> String {
 impl Disks {
     /// Creates PVs of the given sizes in MiB.
     pub fn new(sizes: &[u64]) -> Disks {
-        let disks = Disks { folder: TestDir::new(), count: sizes.len() };
+        let disks = Disks { test_dir: TestDir::new(), count: sizes.len() };
         let mut random = SeededRandom::new(5);
         for (number, mib) in sizes.iter().enumerate() {
-            let path = disks.folder.put(&format!("disk{number}"), "");
+            let path = disks.test_dir.put(&format!("disk{number}"), "");
             File::options().write(true).open(&path).unwrap().set_len(mib * MIB).unwrap();
             crate::pv::create(&*open(&path).unwrap(), Uuid::random(&mut random), None, &PvLayout::default())
                 .unwrap();
@@ -47,7 +47,7 @@ impl Disks {
     }
 
     pub fn devices(&self) -> Vec<Arc<dyn Device>> {
-        (0..self.count).map(|n| open(&self.folder.path(&format!("disk{n}"))).unwrap()).collect()
+        (0..self.count).map(|n| open(&self.test_dir.path(&format!("disk{n}"))).unwrap()).collect()
     }
 
     pub fn look(&self) -> ScanResult {
@@ -62,8 +62,8 @@ impl Disks {
 
     pub fn new_group(&self, name: &str, pvs: &[NewPv]) -> VolumeGroup {
         let mut random = SeededRandom::new(name.bytes().map(u64::from).sum());
-        let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
-        create_group(&CreateGroup::new(name), pvs, &mut occasion).unwrap()
+        let mut context = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+        create_group(&CreateGroup::new(name), pvs, &mut context).unwrap()
     }
 
     pub fn group_of(&self, name: &str, pvs: &[NewPv]) -> VolumeGroup {

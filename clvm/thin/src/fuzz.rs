@@ -41,7 +41,7 @@ fn exercise(pool: &Pool, io: &mut PoolIoFn<'_>) {
             let Ok(Some(place)) = pool.until_done(io, |pool| pool.write().reserve(volume, block)) else {
                 continue;
             };
-            assert!(place.data < DATA_BYTES >> 16, "a place that there is not");
+            assert!(place.data < DATA_BYTES >> 16, "allocated a data block beyond the device");
             // An error is expected if the metadata is corrupt.
             drop(pool.until_done(io, |pool| pool.write().map(&place)));
         }
@@ -113,6 +113,6 @@ pub fn fuzz(input: &[u8]) {
     }
     exercise(&pool, &mut io);
     if pool.commit(&mut io).is_ok() {
-        assert!(open(&metadata).is_some(), "what was committed cannot be opened");
+        assert!(open(&metadata).is_some(), "cannot open the committed metadata");
     }
 }

@@ -17,7 +17,7 @@ const ROUNDS: u32 = 100;
 
 /// Returns this thread's CPU time in nanoseconds, which excludes other load on the host.
 fn spent() -> u64 {
-    let times = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a kernel that counts");
+    let times = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a kernel with schedstat");
     times.split(' ').next().and_then(|spent| spent.parse().ok()).expect("a number")
 }
 
@@ -33,13 +33,14 @@ fn measure<T>(what: &str, mut run: impl FnMut() -> T) {
     println!("{what:<40} {:>6.1} ms", sum as f64 / f64::from(ROUNDS) / 1e6);
 }
 
-fn full(occasion: &mut ChangeContext<'_>) -> ChangeResult {
-    let label = Label::plan(Uuid::random(occasion.entropy), 1 << 40, &PvLayout::default()).expect("room");
-    let mut group = create_group(&CreateGroup::new("vg"), &[NewPv::of(&label, "/dev/sda")], occasion)?;
-    let one = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(10)), occasion)?.lvs.remove(0);
+fn full(context: &mut ChangeContext<'_>) -> ChangeResult {
+    let label =
+        Label::plan(Uuid::random(context.entropy), 1 << 40, &PvLayout::default()).expect("enough free space");
+    let mut group = create_group(&CreateGroup::new("vg"), &[NewPv::of(&label, "/dev/sda")], context)?;
+    let one = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(10)), context)?.lvs.remove(0);
     for number in 0..LVS {
         let mut lv = one.clone();
-        (lv.name, lv.uuid) = (format!("volume-{number:05}"), Uuid::random(occasion.entropy));
+        (lv.name, lv.uuid) = (format!("volume-{number:05}"), Uuid::random(context.entropy));
         for part in lv.segments[0].parts_mut() {
             if let clvm_metadata::vg::SegmentArea::Pv { extent, .. } = part {
                 *extent = number as u32 * 20;
@@ -53,25 +54,26 @@ fn full(occasion: &mut ChangeContext<'_>) -> ChangeResult {
 
 fn main() {
     let mut random = SeededRandom::new(1);
-    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
-    let group: VolumeGroup = full(&mut occasion).expect("a group");
+    let mut context = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let group: VolumeGroup = full(&mut context).expect("a group");
     measure("lvcreate: the next group", || {
-        create(&group, &CreateLv::linear(&group, SizeSpec::Extents(5)), &mut occasion).expect("room")
+        create(&group, &CreateLv::linear(&group, SizeSpec::Extents(5)), &mut context)
+            .expect("enough free space")
     });
     measure("lvextend: the next group", || {
         let (size, choice) = (SizeSpec::Extents(5), PvSelection::all(&group));
-        let wish =
+        let request =
             ExtendLv { name: "volume-05000", size, is_added: true, stripes: None, choice, allocation: None };
-        extend(&group, &wish, &mut occasion).expect("room")
+        extend(&group, &request, &mut context).expect("enough free space")
     });
-    measure("lvremove: the next group", || remove(&group, "volume-05000").expect("it goes"));
+    measure("lvremove: the next group", || remove(&group, "volume-05000").expect("the LV can be removed"));
     let target = CommitTarget { device: 0, area: Area { offset: 4096, bytes: 16 << 20 }, kept: None };
     measure("lvcreate, and its commit", || {
-        let next =
-            create(&group, &CreateLv::linear(&group, SizeSpec::Extents(5)), &mut occasion).expect("room");
+        let next = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(5)), &mut context)
+            .expect("enough free space");
         let mut commit =
             MetadataCommit::new(&text_for(&next, &CreationInfo::default(), &[target]), vec![target])
-                .expect("room");
+                .expect("enough free space");
         [commit.next_step(), commit.next_step(), commit.next_step()]
     });
 }

@@ -244,8 +244,11 @@ mod tests {
     #[test]
     fn evicted_node_demotes_before_releasing_the_group() {
         let [_, mut bob] = together();
-        let actions = bob.hear(&GroupEvent::Evicted { why: "others went on".into() });
-        assert_eq!(actions, [tell(ClusterVerdict::GiveUp("others went on".into())), ArbiterAction::Release]);
+        let actions = bob.hear(&GroupEvent::Evicted { why: "the other nodes continued".into() });
+        assert_eq!(
+            actions,
+            [tell(ClusterVerdict::GiveUp("the other nodes continued".into())), ArbiterAction::Release]
+        );
         assert!(!bob.acts());
     }
 

@@ -254,22 +254,25 @@ mod tests {
     #[test]
     fn syntax_errors_are_reported_with_line_numbers() {
         for (text, expected) in [
-            ("a {\n b 3\n}", "f:2: a ; is missing after '3'"),
-            ("a;\n}", "f:2: there is no block that this } could end"),
-            ("a;\n\na { b;", "f:3: the block a has no } at its end"),
-            ("a {;}", "f:1: nothing stands before this ;"),
-            ("{ a; }", "f:1: nothing says what this { begins"),
-            ("a", "f:1: the file ends after 'a'; a ; or a block was to come"),
-            ("\na \"b;\nc;", "f:2: '\"b;' has no quote at its end; a text stands on one line"),
-            ("skip { {", "f:1: skip has no block with as many { as } behind it"),
-            ("a b+c;", "f:1: 'b+c' has to be in double quotes: it is more than letters, digits, . _ / and -"),
+            ("a {\n b 3\n}", "f:2: missing ';' after '3'"),
+            ("a;\n}", "f:2: unexpected '}' without an open block"),
+            ("a;\n\na { b;", "f:3: the a block has no closing '}'"),
+            ("a {;}", "f:1: unexpected ';' without a statement"),
+            ("{ a; }", "f:1: missing keyword before '{'"),
+            ("a", "f:1: unexpected end of file after 'a'; expected ';' or a block"),
+            ("\na \"b;\nc;", "f:2: '\"b;' has no closing quote; a string must end on the same line"),
+            ("skip { {", "f:1: skip must be followed by a block with balanced braces"),
+            (
+                "a b+c;",
+                "f:1: 'b+c' must be in double quotes, because it contains characters other than letters, digits, . _ / and -",
+            ),
         ] {
             assert_eq!(read(text).1, [expected], "{text}");
         }
         let deep = "a{".repeat(100_000);
         assert_eq!(
             read(&deep).1,
-            ["f:1: too many blocks in each other", "f:1: the block a has no } at its end"]
+            ["f:1: blocks are nested too deeply", "f:1: the a block has no closing '}'"]
         );
     }
 }

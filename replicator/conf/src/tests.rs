@@ -61,12 +61,12 @@ fn all_errors_are_reported_in_one_pass() {
     assert_eq!(
         problems(text),
         [
-            "/f:1: 'usage-cout' is no option of global; is it usage-count?",
-            "/f:3: a ; is missing after 'ping-int'",
-            "/f:3: 'timout' is no option of net; is it timeout?",
-            "/f:3: timeout is '601'; a number from 1 to 600 (tenths of a second) is right",
-            "/f:3: ping-int says nothing; a number from 1 to 120 (seconds) was to come",
-            "/f:5: 'resorce' begins nothing; is it resource?",
+            "/f:1: unknown option 'usage-cout' in global; did you mean usage-count?",
+            "/f:3: missing ';' after 'ping-int'",
+            "/f:3: unknown option 'timout' in net; did you mean timeout?",
+            "/f:3: invalid value for timeout: expected a number from 1 to 600 (tenths of a second), found '601'",
+            "/f:3: ping-int: expected a number from 1 to 120 (seconds)",
+            "/f:5: unknown top-level keyword 'resorce'; did you mean resource?",
         ]
     );
 }
@@ -74,41 +74,41 @@ fn all_errors_are_reported_in_one_pass() {
 #[test]
 fn misplaced_keywords_are_reported() {
     for (inside, expected) in [
-        ("net { resync-rate 3; }", "/f:1: resync-rate is an option of disk, not of net"),
-        ("net { on alice { } }", "/f:1: 'on' is no option of net; is a } missing before it?"),
-        ("timeout 3;", "/f:1: timeout stands in net { ... }"),
-        ("net { timeout 3\n ping-int 5; }", "/f:1: a ; is missing after '3', before 'ping-int'"),
+        ("net { resync-rate 3; }", "/f:1: resync-rate belongs in the disk section, not in net"),
+        ("net { on alice { } }", "/f:1: unknown option 'on' in net; is a } missing before it?"),
+        ("timeout 3;", "/f:1: timeout belongs in net { ... }"),
+        ("net { timeout 3\n ping-int 5; }", "/f:1: missing ';' between '3' and 'ping-int'"),
         (
             "options { quorum majority; }",
-            "/f:1: quorum is an option of DRBD 9; in 8.4 fencing in disk keeps two sides from going on alone",
+            "/f:1: quorum is a DRBD 9 option; in 8.4, use fencing in the disk section to prevent a split brain",
         ),
         (
             "connection { host a; host b; }",
-            "/f:1: connection is a word of DRBD 9; in 8.4 address in both on sections says the same",
+            "/f:1: connection is a DRBD 9 keyword; in 8.4, set an address in both `on` sections instead",
         ),
-        ("net { } net { }", "/f:1: net is there twice in r, first in line 1"),
-        ("device /dev/drbd3;", "/f:1: device is there twice for volume 0"),
+        ("net { } net { }", "/f:1: duplicate net in r; first defined on line 1"),
+        ("device /dev/drbd3;", "/f:1: duplicate device for volume 0"),
         (
             "volume 1 { device minor 3; disk /dev/x; meta-disk internal; }",
-            "/f:2: resource r has volumes with a number and one without; all in volume N { ... } is right",
+            "/f:2: resource r mixes numbered volumes with an unnumbered one; put each volume in a volume N { ... } section",
         ),
         (
             "net { protocol A; allow-two-primaries; }",
-            "/f:1: resource r allows two primaries, which takes protocol C; /f:1 says A",
+            "/f:1: resource r sets allow-two-primaries, which requires protocol C, but /f:1 sets protocol A",
         ),
         (
             "startup { become-primary-on both; }",
-            "/f:1: both nodes of r become primary, and allow-two-primaries does not stand in net",
+            "/f:1: resource r has become-primary-on both, which requires allow-two-primaries in the net section",
         ),
         (
             "startup { become-primary-on bop; }",
-            "/f:1: become-primary-on bop: resource r has no such host; is it bob?",
+            "/f:1: become-primary-on bop: resource r has no such host; did you mean bob?",
         ),
         (
             "net { after-sb-0pri discard-node-carol; }",
             "/f:1: discard-node-carol: resource r has no host carol",
         ),
-        ("disk { resync-after r; }", "/f:1: resync-after r: r would wait for itself"),
+        ("disk { resync-after r; }", "/f:1: resync-after r: circular dependency; r would wait for itself"),
     ] {
         let found = problems(&pair("r", 0, inside));
         assert!(found.contains(&expected.to_owned()), "{inside}: {found:#?}");
@@ -118,27 +118,24 @@ fn misplaced_keywords_are_reported() {
 #[test]
 fn diagnostics_never_quote_the_shared_secret() {
     for (text, expected) in [
-        ("net { shared-secret SECRET+a==; } }", "the shared secret has to be in double quotes:"),
-        ("net { shared-secret [SECRET]; } }", "the shared secret has to be in double quotes"),
-        ("net { shared-secret \"SECRET;\n} }", "the shared secret has no quote at its end"),
-        ("net { shared-secret \"SECRET\" } }", "a ; is missing after the shared secret"),
-        ("net { shared-secret \"SECRET\"\n timeout 3; } }", "a ; is missing after the shared secret"),
+        ("net { shared-secret SECRET+a==; } }", "the shared secret must be in double quotes, because"),
+        ("net { shared-secret [SECRET]; } }", "the shared secret must be in double quotes"),
+        ("net { shared-secret \"SECRET;\n} }", "the shared secret has no closing quote"),
+        ("net { shared-secret \"SECRET\" } }", "missing ';' after the shared secret"),
+        ("net { shared-secret \"SECRET\"\n timeout 3; } }", "missing ';' after the shared secret"),
         ("net { shared-secret SECRET-a SECRET-b; } }", "if it contains spaces, put it in double quotes"),
-        ("net { shared-secret SECRET { } } }", "a ; was to come after the shared secret"),
-        ("net { shared-secret SECRET", "the file ends after the shared secret"),
-        ("net { shared-secret=SECRET; } }", "'shared-secret...' has to be in double quotes"),
-        ("net { timeout 3\n shared-secret SECRET+a; } }", "a ; is missing after '3', before 'shared-secret'"),
+        ("net { shared-secret SECRET { } } }", "expected ';' after the shared secret"),
+        ("net { shared-secret SECRET", "unexpected end of file after the shared secret"),
+        ("net { shared-secret=SECRET; } }", "'shared-secret...' must be in double quotes"),
+        ("net { timeout 3\n shared-secret SECRET+a; } }", "missing ';' between '3' and 'shared-secret'"),
         (
             "net { verify-alg \"md5; shared-secret SECRET;\n} }",
-            "'\"md5; shared-secret...' has no quote at its end",
+            "'\"md5; shared-secret...' has no closing quote",
         ),
-        (
-            "net { verify-alg \"md5; shared-secret \"SECRET\";\n} }",
-            "the shared secret has no quote at its end",
-        ),
+        ("net { verify-alg \"md5; shared-secret \"SECRET\";\n} }", "the shared secret has no closing quote"),
         (
             "startup { become-primary-on a\n shared-secret SECRET; } }",
-            "a ; is missing after 'shared-secret', before",
+            "missing ';' between 'shared-secret' and",
         ),
     ] {
         let found = problems(&format!("resource r {{ {text}")).join("\n");
@@ -147,7 +144,7 @@ fn diagnostics_never_quote_the_shared_secret() {
     // The next statement is quoted as usual.
     assert_eq!(
         problems("common { net { shared-secret SECRET; timeout 3 4; } }"),
-        ["/f:1: a ; is missing after '3', before '4'"]
+        ["/f:1: missing ';' between '3' and '4'"]
     );
 }
 
@@ -161,11 +158,12 @@ fn resources_cannot_share_minors_disks_or_addresses() {
     for (second, expected) in [
         (host(0, "/dev/b", "internal", "10.0.0.1:2"), "minor 0 on alice"),
         (host(1, "/dev/a", "internal", "10.0.0.1:2"), "the disk /dev/a on alice"),
-        (host(1, "/dev/b", "/dev/m[0]", "10.0.0.1:2"), "part 0 of /dev/m on alice"),
+        (host(1, "/dev/b", "/dev/m[0]", "10.0.0.1:2"), "metadata slot 0 of /dev/m on alice"),
         (host(1, "/dev/b", "/dev/a", "10.0.0.1:2"), "the disk /dev/a on alice"),
         (host(1, "/dev/b", "internal", "10.0.0.1:1"), "the address ipv4 10.0.0.1:1"),
     ] {
-        let expected = format!("/f:2: {expected} belongs to resource r already, at /f:1; s cannot have it");
+        let expected =
+            format!("/f:2: resource s cannot use {expected}: it is already used by resource r at /f:1");
         assert_eq!(problems(&two(&first, &second)), [expected]);
     }
     assert!(reading(&two(&first, &host(1, "/dev/b", "/dev/m[1]", "10.0.0.1:2"))).is_ok());
@@ -177,11 +175,8 @@ fn harmless_drbd_9_keywords_are_accepted_with_a_warning() {
         .replace("on alice {", "on alice { node-id 0;");
     let found = warnings(&text);
     assert_eq!(found.len(), 3, "{found:?}");
-    assert!(
-        found
-            .iter()
-            .any(|w| w == "/f:2: node-id is a word of DRBD 9 and has no effect: two nodes need no number")
-    );
+    assert!(found.iter().any(|w| w
+        == "/f:2: node-id is a DRBD 9 keyword and has no effect: node IDs are not needed with two nodes"));
 }
 
 #[test]
@@ -194,15 +189,15 @@ fn misplaced_node_id_is_explained() {
 
 #[test]
 fn each_file_is_included_only_once() {
-    let mut asked = Vec::new();
+    let mut included = Vec::new();
     let read = read(source("/etc/drbd.conf", "include \"d/*.res\"; include x;"), &mut |pattern, from| {
-        asked.push(format!("{from}: {pattern}"));
+        included.push(format!("{from}: {pattern}"));
         Ok(vec![source("/etc/d/a.res", "include a.res;\n\nresource a { }")])
     });
     let all = read.unwrap().configuration;
     assert_eq!(all.resources.len(), 1);
     assert_eq!(all.resources[0].place.to_string(), "/etc/d/a.res:3");
-    assert_eq!(asked, ["/etc/drbd.conf: d/*.res", "/etc/d/a.res: a.res", "/etc/drbd.conf: x"]);
+    assert_eq!(included, ["/etc/drbd.conf: d/*.res", "/etc/d/a.res: a.res", "/etc/drbd.conf: x"]);
     assert_eq!(problems("include x;"), ["/f:1: include x: no x"]);
 }
 
@@ -220,7 +215,10 @@ fn stacked_resource_uses_the_local_lower_device() {
     );
     let node = |name| LocalHost { name, has_address: NO_LOCAL_ADDRESS };
     assert!(node("bob").is_stacked(&all.resources[0]) && !node("carol").is_stacked(&all.resources[0]));
-    assert_eq!(problems(above), ["/f:1: there is no resource low with hosts that up could stand on"]);
+    assert_eq!(
+        problems(above),
+        ["/f:1: cannot stack up on low: it does not exist, has no hosts, or is itself stacked"]
+    );
 }
 
 #[test]

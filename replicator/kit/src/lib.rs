@@ -163,7 +163,7 @@ impl<L: InjectedFaults> SimReplica<L> {
     pub fn start(disk: FaultDevice, config: VolumeConfig, seed: u64, now: Mono) -> SimReplica<L> {
         let context = ChannelContext::in_memory_only();
         let channel = disk.open(&context).unwrap();
-        let mut machine = SimReplica {
+        let mut node = SimReplica {
             resource: ReplicatedResource::new(),
             context,
             channel,
@@ -174,9 +174,9 @@ impl<L: InjectedFaults> SimReplica<L> {
             lies: None,
             disk,
         };
-        machine.resource.add(config);
-        machine.attach(now);
-        machine
+        node.resource.add(config);
+        node.attach(now);
+        node
     }
 
     /// Attaches the node's disk.

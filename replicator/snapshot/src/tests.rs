@@ -57,10 +57,10 @@ struct SimHost {
     context: ChannelContext,
     disk: FaultDevice,
     stores: Vec<FaultDevice>,
-    ended: Rc<CompletionCollector>,
+    completed: Rc<CompletionCollector>,
     now: Mono,
     /// The free space for stores, in bytes.
-    room: Arc<AtomicU64>,
+    free_bytes: Arc<AtomicU64>,
 }
 
 impl SimHost {
@@ -70,9 +70,9 @@ impl SimHost {
             context: ChannelContext::in_memory_only(),
             disk: FaultDevice::new(FaultConfig::harsh(SIZE, 512, seed * 16)),
             stores: (0..stores as u64).map(|n| device(n + 1)).collect(),
-            ended: Rc::default(),
+            completed: Rc::default(),
             now: Mono::ZERO,
-            room: Arc::new(AtomicU64::new(u64::MAX)),
+            free_bytes: Arc::new(AtomicU64::new(u64::MAX)),
         }
     }
 
@@ -85,28 +85,28 @@ impl SimHost {
     }
 
     fn submit(&self, channel: &dyn Channel, token: u64, mut request: Request) {
-        request.push_frame(Rc::clone(&self.ended) as Rc<dyn CompletionHandler>, token);
+        request.push_frame(Rc::clone(&self.completed) as Rc<dyn CompletionHandler>, token);
         channel.submit(request);
     }
 
     /// Waits until `n` requests have completed, and returns them.
     fn wait(&mut self, n: usize) -> Vec<(u64, Request)> {
         for _ in 0..100_000 {
-            if self.ended.0.borrow().len() >= n {
-                return self.ended.0.take();
+            if self.completed.0.borrow().len() >= n {
+                return self.completed.0.take();
             }
             self.step();
         }
-        panic!("requests hang: {:?}", self.ended.0.borrow());
+        panic!("requests hang: {:?}", self.completed.0.borrow());
     }
 
     /// Runs one request to completion. Other requests may complete meanwhile.
     fn ask(&mut self, channel: &dyn Channel, request: Request) -> Request {
         self.submit(channel, SYNC_TOKEN, request);
         for _ in 0..100_000 {
-            let found = self.ended.0.borrow().iter().position(|(token, _)| *token == SYNC_TOKEN);
+            let found = self.completed.0.borrow().iter().position(|(token, _)| *token == SYNC_TOKEN);
             if let Some(at) = found {
-                return self.ended.0.borrow_mut().remove(at).1;
+                return self.completed.0.borrow_mut().remove(at).1;
             }
             self.step();
         }
@@ -130,9 +130,9 @@ impl SimHost {
         let header = header(store as u32 + 1);
         let channel = block::BlockDevice::open(&self.stores[store], &self.context).unwrap();
         self.write(&*channel, 0, &header.encode().unwrap()).unwrap();
-        let room = Arc::clone(&self.room);
-        let room = move || room.load(Ordering::Relaxed);
-        Snapshot::new(header, Default::default(), Arc::new(self.stores[store].clone()), room)
+        let free_bytes = Arc::clone(&self.free_bytes);
+        let free_bytes = move || free_bytes.load(Ordering::Relaxed);
+        Snapshot::new(header, Default::default(), Arc::new(self.stores[store].clone()), free_bytes)
     }
 
     /// Loads a snapshot from stable storage, as a newly started daemon would.
@@ -152,15 +152,15 @@ impl SimHost {
         Snapshot::new(header, (map, is_cut_off), Arc::new(self.stores[store].clone()), || u64::MAX)
     }
 
-    fn keeper(&self) -> CowChannel {
+    fn cow_channel(&self) -> CowChannel {
         CowChannel::new(block::BlockDevice::open(&self.disk, &self.context).unwrap(), &self.context)
     }
 
     /// Reads a whole snapshot.
     fn look(&mut self, snapshot: &Arc<Snapshot>) -> Result<Vec<u8>, IoError> {
         let disk = self.disk.clone();
-        let kept = SnapshotDevice::new(Arc::clone(snapshot), move || Ok(Arc::new(disk.clone())));
-        let channel = block::BlockDevice::open(&kept, &self.context).unwrap();
+        let device = SnapshotDevice::new(Arc::clone(snapshot), move || Ok(Arc::new(disk.clone())));
+        let channel = block::BlockDevice::open(&device, &self.context).unwrap();
         self.read(&*channel, 0, snapshot.header.size_bytes)
     }
 
@@ -168,7 +168,7 @@ impl SimHost {
         self.disk.crash(InFlightPolicy::Die);
         self.stores.iter().for_each(|store| _ = store.crash(InFlightPolicy::Die));
         self.context.completions.abandon();
-        self.ended.0.take().into_iter().for_each(|(_, request)| request.abandon());
+        self.completed.0.take().into_iter().for_each(|(_, request)| request.abandon());
     }
 }
 
@@ -192,14 +192,14 @@ fn change(random: &mut SeededRandom) -> Request {
 }
 
 /// Fills the disk with random data followed by zeroes, and returns its contents.
-fn fill(machine: &mut SimHost, random: &mut SeededRandom) -> Vec<u8> {
+fn fill(host: &mut SimHost, random: &mut SeededRandom) -> Vec<u8> {
     let mut all = Vec::new();
     for _ in 0..SIZE / 4096 * 3 / 4 {
         all.extend(random_bytes(random, 4096));
     }
     all.resize(SIZE as usize, 0);
-    let channel = block::BlockDevice::open(&machine.disk, &machine.context).unwrap();
-    machine.write(&*channel, 0, &all).unwrap();
+    let channel = block::BlockDevice::open(&host.disk, &host.context).unwrap();
+    host.write(&*channel, 0, &all).unwrap();
     all.truncate(SIZE as usize - 512);
     all
 }
@@ -207,26 +207,26 @@ fn fill(machine: &mut SimHost, random: &mut SeededRandom) -> Vec<u8> {
 #[test]
 fn snapshot_contents_survive_crashes() {
     each_seed(16, |seed| {
-        let (mut machine, mut random) = (SimHost::new(seed, 1), SeededRandom::new(seed));
-        let before = fill(&mut machine, &mut random);
-        let mut snapshot = machine.make(0);
-        for life in 0..4 {
-            let keeper = machine.keeper();
-            keeper.keep(&snapshot, |happened| panic!("{happened:?}")).unwrap();
+        let (mut host, mut random) = (SimHost::new(seed, 1), SeededRandom::new(seed));
+        let before = fill(&mut host, &mut random);
+        let mut snapshot = host.make(0);
+        for boot in 0..4 {
+            let cow_channel = host.cow_channel();
+            cow_channel.keep(&snapshot, |event| panic!("{event:?}")).unwrap();
             for _ in 0..random.next_u64() % 60 {
-                machine.submit(&keeper, 0, change(&mut random));
-                (0..random.next_u64() % 30).for_each(|_| machine.step());
+                host.submit(&cow_channel, 0, change(&mut random));
+                (0..random.next_u64() % 30).for_each(|_| host.step());
             }
-            if life == 2 {
+            if boot == 2 {
                 // The snapshot must also read correctly while writes are in flight.
-                let now = machine.now;
-                assert!(machine.look(&snapshot).is_ok_and(|found| found == before), "seed {seed} at {now:?}");
+                let now = host.now;
+                assert!(host.look(&snapshot).is_ok_and(|found| found == before), "seed {seed} at {now:?}");
             }
-            drop(keeper);
-            machine.crash();
-            snapshot = machine.load(0);
+            drop(cow_channel);
+            host.crash();
+            snapshot = host.load(0);
             assert!(snapshot.figures().is_whole());
-            assert!(machine.look(&snapshot).unwrap() == before, "seed {seed}, life {life}");
+            assert!(host.look(&snapshot).unwrap() == before, "seed {seed}, boot {boot}");
         }
         assert!(snapshot.figures().stored_bytes <= before.len() as u64 + CHUNK);
     });
@@ -235,68 +235,68 @@ fn snapshot_contents_survive_crashes() {
 #[test]
 fn chained_snapshots_each_preserve_their_point_in_time() {
     each_seed(16, |seed| {
-        let (mut machine, mut random) = (SimHost::new(seed, 2), SeededRandom::new(seed));
-        let first = fill(&mut machine, &mut random);
-        let keeper = machine.keeper();
-        let one = machine.make(0);
-        keeper.keep(&one, |happened| panic!("{happened:?}")).unwrap();
+        let (mut host, mut random) = (SimHost::new(seed, 2), SeededRandom::new(seed));
+        let first = fill(&mut host, &mut random);
+        let cow_channel = host.cow_channel();
+        let one = host.make(0);
+        cow_channel.keep(&one, |event| panic!("{event:?}")).unwrap();
         for _ in 0..20 {
             let (offset, bytes) = (random.next_u64() % 200 * 4096, random_bytes(&mut random, 4096));
-            machine.submit(
-                &keeper,
+            host.submit(
+                &cow_channel,
                 0,
                 Request::write(offset, Bufs::from_iter([block::Buf::copy_of(&bytes)]), false),
             );
-            machine.step();
+            host.step();
         }
         // Some of these writes are still in flight.
-        keeper.hold();
-        let two = machine.make(1);
+        cow_channel.hold();
+        let two = host.make(1);
         let mut later = Vec::new();
         for _ in 0..20 {
             later.push(change(&mut random));
         }
         let n = later.len();
-        later.into_iter().for_each(|request| machine.submit(&keeper, 1, request));
-        (0..200).for_each(|_| machine.step());
-        assert!(machine.ended.0.borrow().iter().all(|(token, _)| *token == 0), "a write did not wait");
-        machine.wait(20);
-        let disk = machine.disk.clone();
-        let channel = block::BlockDevice::open(&disk, &machine.context).unwrap();
-        let second = machine.read(&*channel, 0, SIZE - 512).unwrap();
-        keeper.keep(&two, |happened| panic!("{happened:?}")).unwrap();
-        machine.wait(n);
-        assert!(machine.look(&one).unwrap() == first, "seed {seed}");
-        assert!(machine.look(&two).unwrap() == second, "seed {seed}");
-        keeper.forget(&one);
-        assert!(machine.look(&two).unwrap() == second && machine.look(&one).is_err());
+        later.into_iter().for_each(|request| host.submit(&cow_channel, 1, request));
+        (0..200).for_each(|_| host.step());
+        assert!(host.completed.0.borrow().iter().all(|(token, _)| *token == 0), "a write did not wait");
+        host.wait(20);
+        let disk = host.disk.clone();
+        let channel = block::BlockDevice::open(&disk, &host.context).unwrap();
+        let second = host.read(&*channel, 0, SIZE - 512).unwrap();
+        cow_channel.keep(&two, |event| panic!("{event:?}")).unwrap();
+        host.wait(n);
+        assert!(host.look(&one).unwrap() == first, "seed {seed}");
+        assert!(host.look(&two).unwrap() == second, "seed {seed}");
+        cow_channel.forget(&one);
+        assert!(host.look(&two).unwrap() == second && host.look(&one).is_err());
     });
 }
 
 #[test]
 fn full_store_allows_writes_and_fails_reads_of_lost_chunks() {
-    let (mut machine, mut random) = (SimHost::new(1, 1), SeededRandom::new(1));
-    let before = fill(&mut machine, &mut random);
-    let snapshot = machine.make(0);
-    let keeper = machine.keeper();
-    let told: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
-    let event_callback = Rc::clone(&told);
-    keeper.keep(&snapshot, move |happened| event_callback.borrow_mut().push(happened)).unwrap();
+    let (mut host, mut random) = (SimHost::new(1, 1), SeededRandom::new(1));
+    let before = fill(&mut host, &mut random);
+    let snapshot = host.make(0);
+    let cow_channel = host.cow_channel();
+    let events: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
+    let event_callback = Rc::clone(&events);
+    cow_channel.keep(&snapshot, move |event| event_callback.borrow_mut().push(event)).unwrap();
     for chunk in 0..5 {
-        machine.room.store(if chunk < 3 { CHUNK } else { CHUNK - 1 }, Ordering::Relaxed);
-        machine.write(&keeper, chunk * CHUNK, &[0xee; 512]).unwrap();
+        host.free_bytes.store(if chunk < 3 { CHUNK } else { CHUNK - 1 }, Ordering::Relaxed);
+        host.write(&cow_channel, chunk * CHUNK, &[0xee; 512]).unwrap();
     }
-    assert_eq!(*told.borrow(), [SnapshotEvent::CopyFailed(IoErrorKind::NoSpace.into())]);
+    assert_eq!(*events.borrow(), [SnapshotEvent::CopyFailed(IoErrorKind::NoSpace.into())]);
     let figures = SnapshotStatistics { stored_bytes: 3 * CHUNK, lost_bytes: 2 * CHUNK, is_cut_off: false };
     assert_eq!(snapshot.figures(), figures);
-    machine.crash();
-    let snapshot = machine.load(0);
+    host.crash();
+    let snapshot = host.load(0);
     assert_eq!(snapshot.figures(), figures);
-    let disk = machine.disk.clone();
-    let kept = SnapshotDevice::new(snapshot, move || Ok(Arc::new(disk.clone())));
-    let channel = block::BlockDevice::open(&kept, &machine.context).unwrap();
+    let disk = host.disk.clone();
+    let device = SnapshotDevice::new(snapshot, move || Ok(Arc::new(disk.clone())));
+    let channel = block::BlockDevice::open(&device, &host.context).unwrap();
     for chunk in 0..7 {
-        let found = machine.read(&*channel, chunk * CHUNK, CHUNK);
+        let found = host.read(&*channel, chunk * CHUNK, CHUNK);
         let at = (chunk * CHUNK) as usize;
         match found {
             Err(error) => assert!(error.kind == IoErrorKind::Medium && (3..5).contains(&chunk), "{chunk}"),
@@ -305,40 +305,40 @@ fn full_store_allows_writes_and_fails_reads_of_lost_chunks() {
             }
         }
     }
-    assert_eq!(machine.write(&*channel, 0, &[0; 512]).unwrap_err().kind, IoErrorKind::ReadOnly);
+    assert_eq!(host.write(&*channel, 0, &[0; 512]).unwrap_err().kind, IoErrorKind::ReadOnly);
 }
 
 #[test]
 fn store_failure_invalidates_snapshot_persistently() {
-    let (mut machine, mut random) = (SimHost::new(2, 1), SeededRandom::new(2));
-    fill(&mut machine, &mut random);
-    let snapshot = machine.make(0);
-    let keeper = machine.keeper();
-    let told: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
-    let event_callback = Rc::clone(&told);
-    keeper.keep(&snapshot, move |happened| event_callback.borrow_mut().push(happened)).unwrap();
-    machine.write(&keeper, 0, &[0xee; 512]).unwrap();
+    let (mut host, mut random) = (SimHost::new(2, 1), SeededRandom::new(2));
+    fill(&mut host, &mut random);
+    let snapshot = host.make(0);
+    let cow_channel = host.cow_channel();
+    let events: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
+    let event_callback = Rc::clone(&events);
+    cow_channel.keep(&snapshot, move |event| event_callback.borrow_mut().push(event)).unwrap();
+    host.write(&cow_channel, 0, &[0xee; 512]).unwrap();
     let fails = Fault::everywhere(FaultScope::Flushes, FaultEffect::Fail(IoErrorKind::Medium));
-    machine.stores[0].inject(fails.times(1));
-    machine.write(&keeper, CHUNK, &[0xee; 512]).unwrap();
-    machine.write(&keeper, 2 * CHUNK, &[0xee; 512]).unwrap();
-    assert!(matches!(told.borrow()[..], [SnapshotEvent::CutOff { is_recorded: true, .. }]), "{told:?}");
-    machine.crash();
-    let snapshot = machine.load(0);
+    host.stores[0].inject(fails.times(1));
+    host.write(&cow_channel, CHUNK, &[0xee; 512]).unwrap();
+    host.write(&cow_channel, 2 * CHUNK, &[0xee; 512]).unwrap();
+    assert!(matches!(events.borrow()[..], [SnapshotEvent::CutOff { is_recorded: true, .. }]), "{events:?}");
+    host.crash();
+    let snapshot = host.load(0);
     assert!(!snapshot.figures().is_whole() && snapshot.figures().is_cut_off);
-    assert_eq!(machine.look(&snapshot).unwrap_err().kind, IoErrorKind::Medium);
+    assert_eq!(host.look(&snapshot).unwrap_err().kind, IoErrorKind::Medium);
 }
 
 #[test]
 fn invalidation_that_cannot_be_persisted_is_reported_to_caller() {
-    let mut machine = SimHost::new(3, 1);
-    let (snapshot, keeper) = (machine.make(0), machine.keeper());
-    let told: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
-    let event_callback = Rc::clone(&told);
-    keeper.keep(&snapshot, move |happened| event_callback.borrow_mut().push(happened)).unwrap();
-    machine.stores[0].inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)));
-    machine.write(&keeper, 0, &[0xee; 512]).unwrap();
-    assert!(matches!(told.borrow()[..], [SnapshotEvent::CutOff { is_recorded: false, .. }]), "{told:?}");
+    let mut host = SimHost::new(3, 1);
+    let (snapshot, cow_channel) = (host.make(0), host.cow_channel());
+    let events: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
+    let event_callback = Rc::clone(&events);
+    cow_channel.keep(&snapshot, move |event| event_callback.borrow_mut().push(event)).unwrap();
+    host.stores[0].inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)));
+    host.write(&cow_channel, 0, &[0xee; 512]).unwrap();
+    assert!(matches!(events.borrow()[..], [SnapshotEvent::CutOff { is_recorded: false, .. }]), "{events:?}");
 }
 
 #[test]
@@ -347,9 +347,12 @@ fn invalid_store_header_is_rejected_with_expected_values() {
     assert_eq!(StoreHeader::decode(&good.encode().unwrap()).unwrap(), good);
     let refused =
         |header: StoreHeader| StoreHeader::decode(&header.encode().unwrap()).unwrap_err().to_string();
-    assert!(refused(StoreHeader { chunk_bytes: 0, ..good.clone() }).contains("a power of two from 4096"));
     assert!(
-        refused(StoreHeader { chunk_bytes: 1 << 40, ..good.clone() }).contains("chunk_bytes 1099511627776")
+        refused(StoreHeader { chunk_bytes: 0, ..good.clone() }).contains("a power of two, at least 4096")
+    );
+    assert!(
+        refused(StoreHeader { chunk_bytes: 1 << 40, ..good.clone() })
+            .contains("chunk_bytes is 1099511627776")
     );
     assert!(refused(StoreHeader { size_bytes: u64::MAX - 511, ..good.clone() }).contains("at most 1 PiB"));
     assert!(refused(StoreHeader { block_bytes: 0, ..good.clone() }).contains("from 512 to 4096"));

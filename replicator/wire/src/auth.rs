@@ -170,7 +170,10 @@ mod tests {
         assert_eq!(other.check(&challenge, &response), Err(AuthError::Refused));
         let other = SharedSecret::new("sha256", "plinth-test-1").unwrap();
         let refused = other.check(&challenge, &response).unwrap_err().to_string();
-        assert_eq!(refused, "the peer answered with 20 bytes; sha256 makes 32: cram-hmac-alg differs");
+        assert_eq!(
+            refused,
+            "cram-hmac-alg mismatch: the peer's response has 20 bytes, but sha256 produces 32"
+        );
     }
 
     #[test]

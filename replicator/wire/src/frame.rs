@@ -283,6 +283,6 @@ mod tests {
         check(100, none, Command::Bitmap, 4088, false);
         check(99, none, Command::Bitmap, 4088, true);
         let refused = decode(&WireFormat::new(ProtocolVersion::MAX, all), Command::State, 5).unwrap_err();
-        assert_eq!(refused.to_string(), "STATE with 5 bytes; 4 bytes would be right");
+        assert_eq!(refused.to_string(), "STATE: invalid length of 5 bytes, expected 4 bytes");
     }
 }

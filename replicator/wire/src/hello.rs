@@ -201,10 +201,10 @@ mod tests {
     fn unexpected_initial_packets_are_rejected() {
         let refused = |bytes: [u8; 8]| Hello::decode(&bytes).unwrap_err().to_string();
         let text = refused(*b"GET / HT");
-        assert_eq!(text, "the first bytes are 0x47455420; 0x83740267 would be right");
+        assert_eq!(text, "invalid magic 0x47455420 in the first packet: expected 0x83740267");
         let text = refused([0x83, 0x74, 0x02, 0x67, 0, 0x0b, 0, 25]);
-        assert_eq!(text, "packet 0x000b; INITIAL_DATA, INITIAL_META or FEATURES would be right");
+        assert_eq!(text, "unexpected packet type 0x000b: expected INITIAL_DATA, INITIAL_META or FEATURES");
         let text = refused([0x83, 0x74, 0x02, 0x67, 0xff, 0xfe, 0, 80]);
-        assert_eq!(text, "packet 0xfffe with 80 bytes; 72 would be right");
+        assert_eq!(text, "packet 0xfffe: invalid length of 80 bytes, expected 72");
     }
 }

@@ -213,18 +213,15 @@ mod tests {
     fn headers_of_other_versions_are_refused() {
         let read = |version, bytes: &[u8]| dialect(version).read_header(bytes).unwrap_err().to_string();
         let big = written(95, RawHeader { volume: 0, code: 0, len: 65_560 });
-        let refused = "a header begins with 0x835a0000; 0x83740267 (header 80) would be right";
+        let refused = "invalid header magic 0x835a0000: expected 0x83740267 (header 80)";
         assert_eq!(read(94, &big), refused);
         let mut last = written(101, RawHeader { volume: 3, code: 0, len: 4 });
         last[15] = 1;
-        assert_eq!(read(101, &last), "the last four bytes of a header are 0x00000001; 0 would be right");
+        assert_eq!(read(101, &last), "invalid header padding 0x00000001: expected 0");
         last[0] = 0;
-        assert_eq!(
-            read(101, &last),
-            "a header begins with 0x0020ec20; 0x8620ec20 (header 100) would be right"
-        );
+        assert_eq!(read(101, &last), "invalid header magic 0x0020ec20: expected 0x8620ec20 (header 100)");
         let volume = dialect(99).write_header(RawHeader { volume: 1, code: 0, len: 0 }, &mut [0; 16]);
-        let refused = "volume 1 cannot be named in version 99; volume 0 alone can";
+        let refused = "cannot address volume 1: protocol version 99 supports only volume 0";
         assert_eq!(volume.unwrap_err().to_string(), refused);
     }
 }

@@ -17,7 +17,7 @@ fn only_leftover_backup_files_are_replaced_without_force() -> anyhow::Result<()>
     let names = OutputPaths { image: Some(&image), description: None, force: false };
     for (path, left) in [(&about, description()), (&sum, format!("{}  home\n", "0".repeat(64)))] {
         write(path, "{}")?;
-        assert!(names.check().is_err_and(|e| e.to_string().contains("--force replaces it")));
+        assert!(names.check().is_err_and(|e| e.to_string().contains("use --force to replace it")));
         OutputPaths { force: true, ..names }.check()?;
         write(path, left)?;
         names.check()?;

@@ -124,10 +124,10 @@ fn with_option(line: &str, key: &str, file: &str) -> String {
 }
 
 /// Returns the mode that a command line selects, and its parsed options.
-fn parse(machine: &TestHost, line: &str) -> (&'static CommandMode, crate::options::ParsedArgs) {
+fn parse(host: &TestHost, line: &str) -> (&'static CommandMode, crate::options::ParsedArgs) {
     let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     let mut given = None;
-    let (_, _, err) = Terminal::capture(machine.folder.root(), "", |t| {
+    let (_, _, err) = Terminal::capture(host.test_dir.root(), "", |t| {
         given = read(find(&args[0]).unwrap(), &args, t);
         0
     });
@@ -135,8 +135,8 @@ fn parse(machine: &TestHost, line: &str) -> (&'static CommandMode, crate::option
     (modes::select(&args[0], &given).unwrap(), given)
 }
 
-fn machine_with_every_kind_of_volume() -> (TestHost, ControlServer) {
-    let machine = TestHost::new(8);
+fn host_with_every_kind_of_volume() -> (TestHost, ControlServer) {
+    let host = TestHost::new(8);
     for line in [
         "vgcreate -s 1m vg %0 %1 %2 %3",
         "lvcreate -an -l4 -n plain vg %0",
@@ -148,20 +148,20 @@ fn machine_with_every_kind_of_volume() -> (TestHost, ControlServer) {
         "vgcreate --systemid other foreign %4",
         "vgcreate idle %6 %7",
     ] {
-        let (code, _, err) = machine.says(line, "");
+        let (code, _, err) = host.run_with_input(line, "");
         assert_eq!(code, 0, "{line}: {err}");
     }
-    std::fs::remove_file(machine.disk(7)).unwrap();
+    std::fs::remove_file(host.disk(7)).unwrap();
     let active =
-        |name: &str| ActiveVolume { sync: Some(10_000), data: Some(9_000), ..machine.active("vg", name) };
-    let server = machine.daemon(vec![active("raid"), active("snap")]);
-    (machine, server)
+        |name: &str| ActiveVolume { sync: Some(10_000), data: Some(9_000), ..host.active("vg", name) };
+    let server = host.daemon(vec![active("raid"), active("snap")]);
+    (host, server)
 }
 
 #[test]
 fn every_accepted_option_is_read() {
-    let (machine, _server) = machine_with_every_kind_of_volume();
-    let file = machine.folder.path("file").to_string_lossy().into_owned();
+    let (host, _server) = host_with_every_kind_of_volume();
+    let file = host.test_dir.path("file").to_string_lossy().into_owned();
     let mut unread = Vec::new();
     // Modes that activate volumes change the state, so they come last.
     let mut all: Vec<&CommandMode> = COMMANDS.iter().flat_map(|command| modes::of(command.name)).collect();
@@ -169,7 +169,7 @@ fn every_accepted_option_is_read() {
     for mode in all {
         let sample = SAMPLES.lines().find_map(|line| line.strip_prefix(mode.name)?.strip_prefix(" = "));
         let sample = sample.unwrap_or_else(|| panic!("{} has no sample", mode.name));
-        let (selected, given) = parse(&machine, sample);
+        let (selected, given) = parse(&host, sample);
         assert_eq!(selected.name, mode.name, "{sample}");
         for key in mode.read.iter().flat_map(|list| list.split_whitespace()) {
             let line = match key {
@@ -187,7 +187,7 @@ fn every_accepted_option_is_read() {
                 _ => with_option(sample, key, &file),
             };
             READS.take();
-            let (_, _, err) = machine.says(&line, "");
+            let (_, _, err) = host.run_with_input(&line, "");
             if !READS.take().contains(key) {
                 unread.push(format!("{}: --{key} in `{line}`: {err}", mode.name));
             }
@@ -215,12 +215,12 @@ fn modes_list_only_implemented_options_of_their_command() {
 
 #[test]
 fn command_lines_of_ansible_ganeti_and_the_resource_agents_are_accepted() {
-    let (machine, _server) = machine_with_every_kind_of_volume();
+    let (host, _server) = host_with_every_kind_of_volume();
     // What the packages install, and what administrators commonly set.
-    let conf = machine.folder.text("/etc/lvm/lvm.conf");
+    let conf = host.test_dir.text("/etc/lvm/lvm.conf");
     let common = "devices { issue_discards = 1 obtain_device_list_from_udev = 1 } global { use_lvmetad = 1 mirror_segtype_default = \"mirror\" }
                   activation { raid_fault_policy = \"warn\" udev_sync = 0 } dmeventd { } log { syslog = 1 }";
-    machine.folder.put("/etc/lvm/lvm.conf", format!("{conf}{common}"));
+    host.test_dir.put("/etc/lvm/lvm.conf", format!("{conf}{common}"));
     for line in [
         "lvcreate -L4m -nnew -i1 vg %0",
         "lvcreate --yes -Wn -L4m -nnew -i2 vg %0 %1",
@@ -241,7 +241,7 @@ fn command_lines_of_ansible_ganeti_and_the_resource_agents_are_accepted() {
         "vgreduce --force vg %3",
         "lvconvert --repair --use-policies vg/raid",
     ] {
-        let (code, _, err) = machine.says(&format!("{line} --test"), "");
+        let (code, _, err) = host.run_with_input(&format!("{line} --test"), "");
         assert_eq!(code, 0, "{line}: {err}");
     }
 }

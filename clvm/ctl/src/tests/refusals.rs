@@ -5,15 +5,15 @@ use super::*;
 impl TestHost {
     /// Creates a host with the group `vg` on all of its disks, and runs `lines` on it.
     fn with(disks: usize, lines: &[&str]) -> TestHost {
-        let machine = TestHost::new(disks);
+        let host = TestHost::new(disks);
         let pvs: Vec<String> = (0..disks).map(|number| format!("%{number}")).collect();
-        machine.succeeds(&format!("vgcreate -s 1m vg {}", pvs.join(" ")));
-        lines.iter().for_each(|line| _ = machine.succeeds(line));
-        machine
+        host.succeeds(&format!("vgcreate -s 1m vg {}", pvs.join(" ")));
+        lines.iter().for_each(|line| _ = host.succeeds(line));
+        host
     }
 
     fn succeeds(&self, line: &str) -> String {
-        let (code, out, err) = self.says(line, "");
+        let (code, out, err) = self.run_with_input(line, "");
         assert_eq!(code, 0, "{line}: {out}{err}");
         out
     }
@@ -27,7 +27,7 @@ impl TestHost {
     /// Asserts that the command fails with `message`, and changes no group.
     fn refuses(&self, line: &str, message: &str) {
         let before = self.report("vgs -o vg_name,vg_seqno");
-        let (code, out, err) = self.says(line, "");
+        let (code, out, err) = self.run_with_input(line, "");
         assert!(code != 0 && err.contains(message), "{line}: {code}: {out}{err}");
         assert_eq!(self.report("vgs -o vg_name,vg_seqno"), before, "{line}");
     }
@@ -39,14 +39,14 @@ impl TestHost {
     }
 
     pub(super) fn daemon(&self, active: Vec<ActiveVolume>) -> ControlServer {
-        let root = self.folder.root().clone();
-        let node = MockDaemon { root: root.clone(), active: Mutex::new(active), asked: Mutex::default() };
+        let root = self.test_dir.root().clone();
+        let node = MockDaemon { root: root.clone(), active: Mutex::new(active), requests: Mutex::default() };
         ControlServer::bind(&root.join(control::SOCKET), Arc::new(node)).unwrap()
     }
 
     /// Edits the metadata of `vg`, as lvm2 would to create a segment type that Plinth cannot.
     fn edit(&self, change: impl Fn(String) -> String) {
-        let file = self.folder.path("text").to_string_lossy().into_owned();
+        let file = self.test_dir.path("text").to_string_lossy().into_owned();
         self.succeeds(&format!("vgcfgbackup -f {file} vg"));
         std::fs::write(&file, change(std::fs::read_to_string(&file).unwrap())).unwrap();
         self.succeeds(&format!("vgcfgrestore --force -f {file} vg"));
@@ -55,7 +55,7 @@ impl TestHost {
 
 #[test]
 fn options_that_would_be_ignored_are_rejected() {
-    let machine = TestHost::with(3, &["lvcreate -an -l2 -n data vg"]);
+    let host = TestHost::with(3, &["lvcreate -an -l2 -n data vg"]);
     for (line, message) in [
         ("lvcreate -an -l2 -m1 -i2 vg", "does not accept option: --stripes 2"),
         ("lvcreate -an -l2 -T -m1 vg/pool", "does not accept option: --mirrors 1"),
@@ -72,7 +72,7 @@ fn options_that_would_be_ignored_are_rejected() {
         ("lvconvert -y -m1 --type mirror vg/data", "not supported"),
         ("lvconvert -y -m1 --splitmirrors 1 vg/data", "not supported"),
         ("lvextend -l+1 -m1 vg/data", "Cannot vary number of mirrors"),
-        ("lvextend -l+1 --type raid1 vg/data", "another type"),
+        ("lvextend -l+1 --type raid1 vg/data", "has a different type"),
         ("lvreduce -l-1 --fs shrink vg/data", "Invalid argument for --fs"),
         ("lvrename -S lv_name=other vg data new", "--select"),
         ("vgchange --addtag a -an vg", "--activate"),
@@ -80,13 +80,13 @@ fn options_that_would_be_ignored_are_rejected() {
         ("vgreduce --mirrorsonly vg %2", "--mirrorsonly"),
         ("pvmove %0:x-1", "parsing error"),
     ] {
-        machine.refuses(line, message);
+        host.refuses(line, message);
     }
 }
 
 #[test]
 fn lvcreate_honors_layout_options_and_their_defaults() {
-    let machine = TestHost::with(
+    let host = TestHost::with(
         2,
         &[
             "lvcreate -an -l2 -m0 -n plain vg",
@@ -94,86 +94,86 @@ fn lvcreate_honors_layout_options_and_their_defaults() {
             "lvcreate -an -l2 -i2 -n wide --config metadata/stripesize=16 vg",
         ],
     );
-    assert_eq!(machine.report("lvs -o segtype,stripes vg/plain vg/pool_tdata"), "linear 1 striped 2");
-    assert_eq!(machine.report("lvs -o lv_when_full vg/pool"), "error");
-    assert_eq!(machine.report("lvs -o lv_name -S stripe_size=16k"), "wide");
-    assert!(!machine.report("lvs -a -o lv_name").contains("pmspare"));
-    let _server = machine.daemon(Vec::new());
-    let (code, _, err) = machine.says("lvcreate -pr -l1 -n base vg", "");
+    assert_eq!(host.report("lvs -o segtype,stripes vg/plain vg/pool_tdata"), "linear 1 striped 2");
+    assert_eq!(host.report("lvs -o lv_when_full vg/pool"), "error");
+    assert_eq!(host.report("lvs -o lv_name -S stripe_size=16k"), "wide");
+    assert!(!host.report("lvs -a -o lv_name").contains("pmspare"));
+    let _server = host.daemon(Vec::new());
+    let (code, _, err) = host.run_with_input("lvcreate -pr -l1 -n base vg", "");
     assert_eq!((code, err.contains("not zeroed")), (0, true), "{err}");
 }
 
 #[test]
 fn lvreduce_refuses_to_truncate_file_system() {
-    let machine = TestHost::with(2, &["lvcreate -an -l16 -i2 -I4 -n data vg"]);
+    let host = TestHost::with(2, &["lvcreate -an -l16 -i2 -I4 -n data vg"]);
     // An ext4 superblock for 12,288 blocks of 1 KiB. The first stripe begins at 1 MiB.
-    let disk = open(machine.disk(0).as_ref()).unwrap();
+    let disk = open(host.disk(0).as_ref()).unwrap();
     disk.write((1 << 20) + 1028, &12_288_u32.to_le_bytes()).unwrap();
     disk.write((1 << 20) + 1080, b"\x53\xef").unwrap();
     for line in
         ["lvreduce -f -l8 vg/data", "lvresize -y -l8 vg/data", "lvreduce -y --fs checksize -l8 vg/data"]
     {
-        machine.refuses(line, "File system reduce is required");
+        host.refuses(line, "File system reduce is required");
     }
-    machine.refuses("lvreduce -y --fs resize -l8 vg/data", "must be activated");
-    machine.succeeds("lvreduce -l12 vg/data");
-    machine.succeeds("lvreduce --fs ignore -l8 vg/data");
+    host.refuses("lvreduce -y --fs resize -l8 vg/data", "must be activated");
+    host.succeeds("lvreduce -l12 vg/data");
+    host.succeeds("lvreduce --fs ignore -l8 vg/data");
 }
 
 #[test]
 fn lvreduce_detects_xfs_growth_recorded_only_in_log() {
-    let machine = TestHost::with(1, &["lvcreate -an -l16 -n data vg"]);
+    let host = TestHost::with(1, &["lvcreate -an -l16 -n data vg"]);
     // Superblocks of two allocation groups of 1,024 blocks of 4 KiB. The volume begins at 1 MiB.
-    let disk = open(machine.disk(0).as_ref()).unwrap();
+    let disk = open(host.disk(0).as_ref()).unwrap();
     for (at, blocks) in [(1 << 20, 2048_u64), (5 << 20, 4096)] {
         disk.write(at, &[b"XFSB", &4096_u32.to_be_bytes()[..], &blocks.to_be_bytes()].concat()).unwrap();
         disk.write(at + 84, &1024_u32.to_be_bytes()).unwrap();
     }
-    machine.refuses("lvreduce -f -l12 vg/data", "File system size (16.00 MiB)");
+    host.refuses("lvreduce -f -l12 vg/data", "File system size (16.00 MiB)");
 }
 
 #[test]
 fn pool_data_and_metadata_grow_together_and_never_shrink() {
-    let machine = TestHost::with(1, &["lvcreate -an -T -L8m --poolmetadatasize 4m -V4m -n thin vg/pool"]);
-    machine.refuses("lvresize --poolmetadatasize 2m vg/pool", "cannot be reduced");
-    machine.refuses("lvreduce -L2m vg/pool_tmeta", "cannot be reduced");
-    machine.refuses("lvreduce -f -L2m vg/thin", "must be active");
-    machine.succeeds("lvextend -L+8m --poolmetadatasize +2m vg/pool");
-    assert_eq!(machine.report("lvs -o lv_size,lv_metadata_size vg/pool"), "16.00 6.00");
+    let host = TestHost::with(1, &["lvcreate -an -T -L8m --poolmetadatasize 4m -V4m -n thin vg/pool"]);
+    host.refuses("lvresize --poolmetadatasize 2m vg/pool", "cannot be reduced");
+    host.refuses("lvreduce -L2m vg/pool_tmeta", "cannot be reduced");
+    host.refuses("lvreduce -f -L2m vg/thin", "must be active");
+    host.succeeds("lvextend -L+8m --poolmetadatasize +2m vg/pool");
+    assert_eq!(host.report("lvs -o lv_size,lv_metadata_size vg/pool"), "16.00 6.00");
 }
 
 #[test]
 fn lvconvert_drops_the_named_images_and_never_the_last_current_one() {
-    let machine =
+    let host =
         TestHost::with(3, &["lvcreate -an -l1 -m2 -n three vg", "lvcreate -an -l1 -m1 -n two vg %0 %1"]);
-    let synced = |name: &str| ActiveVolume { sync: Some(10_000), ..machine.active("vg", name) };
+    let synced = |name: &str| ActiveVolume { sync: Some(10_000), ..host.active("vg", name) };
     let degraded = ActiveVolume {
         current_images: Some(vec![1]),
         trouble: Some("image 0 failed".into()),
         ..synced("two")
     };
-    let _server = machine.daemon(vec![synced("three"), degraded]);
-    machine.refuses("lvconvert -y -m0 vg/two %2", "has no image on");
-    machine.refuses("lvconvert -y -m0 vg/three %0", "enough images");
-    machine.refuses("lvconvert -y -m0 vg/two %1", "last image");
-    machine.succeeds("lvconvert -y --type raid1 vg/three");
-    machine.succeeds("lvconvert -y -m0 vg/three %0 %1");
-    machine.succeeds("lvconvert -y -m0 vg/two");
-    assert_eq!(machine.report("lvs -o devices vg/three vg/two"), "/disks/2(1) /disks/1(3)");
+    let _server = host.daemon(vec![synced("three"), degraded]);
+    host.refuses("lvconvert -y -m0 vg/two %2", "has no image on");
+    host.refuses("lvconvert -y -m0 vg/three %0", "enough images");
+    host.refuses("lvconvert -y -m0 vg/two %1", "last in-sync image");
+    host.succeeds("lvconvert -y --type raid1 vg/three");
+    host.succeeds("lvconvert -y -m0 vg/three %0 %1");
+    host.succeeds("lvconvert -y -m0 vg/two");
+    assert_eq!(host.report("lvs -o devices vg/three vg/two"), "/disks/2(1) /disks/1(3)");
 }
 
 #[test]
 fn repair_keeps_rebuilt_image_not_yet_marked_in_metadata() {
-    let machine = TestHost::with(3, &["lvcreate -an -l1 -n data vg %0", "lvconvert -y -m1 vg/data %1"]);
-    std::fs::remove_file(machine.disk(0)).unwrap();
+    let host = TestHost::with(3, &["lvcreate -an -l1 -n data vg %0", "lvconvert -y -m1 vg/data %1"]);
+    std::fs::remove_file(host.disk(0)).unwrap();
     let _server =
-        machine.daemon(vec![ActiveVolume { current_images: Some(vec![1]), ..machine.active("vg", "data") }]);
-    machine.succeeds("lvconvert -y --repair vg/data");
+        host.daemon(vec![ActiveVolume { current_images: Some(vec![1]), ..host.active("vg", "data") }]);
+    host.succeeds("lvconvert -y --repair vg/data");
 }
 
 #[test]
 fn removing_a_missing_pv_keeps_everything_that_is_mirrored() {
-    let machine = TestHost::with(
+    let host = TestHost::with(
         2,
         &[
             "lvcreate -an -T -l4 -V4m -n thin vg/pool %1",
@@ -184,26 +184,24 @@ fn removing_a_missing_pv_keeps_everything_that_is_mirrored() {
             "lvcreate -an -l1 -n lost vg %0",
         ],
     );
-    std::fs::remove_file(machine.disk(0)).unwrap();
-    machine.refuses("vgreduce --removemissing --mirrorsonly --force vg", "Non-mirror-image LV lost");
-    assert!(
-        machine.succeeds("vgreduce --removemissing --force vg").contains("\"lost\" successfully removed")
-    );
-    assert_eq!(machine.report("lvs -o lv_name"), "home pool snap thin");
+    std::fs::remove_file(host.disk(0)).unwrap();
+    host.refuses("vgreduce --removemissing --mirrorsonly --force vg", "Non-mirror-image LV lost");
+    assert!(host.succeeds("vgreduce --removemissing --force vg").contains("\"lost\" successfully removed"));
+    assert_eq!(host.report("lvs -o lv_name"), "home pool snap thin");
 }
 
 #[test]
 fn removing_group_with_missing_pv_requires_force() {
-    let machine = TestHost::with(2, &["lvcreate -an -l100 -n data vg"]);
-    std::fs::remove_file(machine.disk(1)).unwrap();
-    machine.refuses("vgremove -y vg", "PVs are missing");
-    machine.succeeds("vgremove -ff vg");
-    assert_eq!(machine.report("vgs"), "");
+    let host = TestHost::with(2, &["lvcreate -an -l100 -n data vg"]);
+    std::fs::remove_file(host.disk(1)).unwrap();
+    host.refuses("vgremove -y vg", "PVs are missing");
+    host.succeeds("vgremove -ff vg");
+    assert_eq!(host.report("vgs"), "");
 }
 
 #[test]
 fn components_of_unsupported_segment_types_are_left_alone() {
-    let machine = TestHost::with(
+    let host = TestHost::with(
         3,
         &[
             "lvcreate -an -l2 -n slow vg %0",
@@ -212,31 +210,31 @@ fn components_of_unsupported_segment_types_are_left_alone() {
             "lvcreate -an -l2 -n other vg %2",
         ],
     );
-    machine.edit(|text| {
+    host.edit(|text| {
         text.replace("type = \"zero\"", "type = \"writecache\"\norigin = \"slow\"\nwritecache = \"fast\"")
     });
-    machine.refuses("lvremove vg/fast", "unknown segments");
-    let server = machine.daemon(Vec::new());
+    host.refuses("lvremove vg/fast", "unknown segments");
+    let server = host.daemon(Vec::new());
     for line in ["lvextend -l+1 vg/slow", "lvreduce -l-1 vg/cached", "lvconvert -y -m1 vg/fast", "pvmove %0"]
     {
-        machine.refuses(line, "segment type writecache is not supported");
+        host.refuses(line, "segment type writecache is not supported");
     }
     drop(server);
-    machine.succeeds("lvextend -l+1 vg/other");
-    std::fs::remove_file(machine.disk(1)).unwrap();
-    machine.refuses("vgreduce --removemissing --force vg", "segment type writecache is not supported");
+    host.succeeds("lvextend -l+1 vg/other");
+    std::fs::remove_file(host.disk(1)).unwrap();
+    host.refuses("vgreduce --removemissing --force vg", "segment type writecache is not supported");
 }
 
 #[test]
 fn selections_match_related_objects_and_reject_invalid_values() {
-    let machine = TestHost::new(2);
+    let host = TestHost::new(2);
     for line in [
         "vgcreate keep %0",
         "vgcreate shop %1",
         "lvcreate -an -l1 -n db keep",
         "lvcreate -an -l1 -n www shop",
     ] {
-        machine.succeeds(line);
+        host.succeeds(line);
     }
     for (selection, message) in [
         ("lv_size!=big", "Failed to parse"),
@@ -246,45 +244,45 @@ fn selections_match_related_objects_and_reject_invalid_values() {
         ("pv_name!=x", "Can't report LV and PV fields"),
         (" ", "empty"),
     ] {
-        machine.refuses(&format!("lvremove -f -S '{selection}'"), message);
+        host.refuses(&format!("lvremove -f -S '{selection}'"), message);
     }
-    assert!(!machine.succeeds("lvdisplay -S lv_name=db").contains("www"));
-    machine.succeeds("pvchange --addtag a -S lv_name=db");
-    assert_eq!(machine.report("pvs -o vg_name -S pv_tags=a"), "keep");
-    machine.succeeds("vgremove -f -S lv_name!=db");
-    assert_eq!(machine.report("vgs -o vg_name"), "keep");
+    assert!(!host.succeeds("lvdisplay -S lv_name=db").contains("www"));
+    host.succeeds("pvchange --addtag a -S lv_name=db");
+    assert_eq!(host.report("pvs -o vg_name -S pv_tags=a"), "keep");
+    host.succeeds("vgremove -f -S lv_name!=db");
+    assert_eq!(host.report("vgs -o vg_name"), "keep");
 }
 
 #[test]
 fn extents_move_within_one_pv_only_with_alloc_anywhere() {
-    let machine = TestHost::with(1, &["lvcreate -an -l2 -n end vg %0:48-49"]);
-    machine.refuses("pvmove %0:48-49 %0:0-15", "");
-    machine.refuses("pvmove --alloc anywhere %0", "");
-    machine.succeeds("pvmove --alloc anywhere %0:48-49 %0:0-15");
-    assert_eq!(machine.report("lvs -o devices"), "/disks/0(0)");
+    let host = TestHost::with(1, &["lvcreate -an -l2 -n end vg %0:48-49"]);
+    host.refuses("pvmove %0:48-49 %0:0-15", "");
+    host.refuses("pvmove --alloc anywhere %0", "");
+    host.succeeds("pvmove --alloc anywhere %0:48-49 %0:0-15");
+    assert_eq!(host.report("lvs -o devices"), "/disks/0(0)");
 }
 
 #[test]
 fn reports_name_a_disk_with_corrupt_metadata() {
-    let machine = TestHost::with(2, &[]);
-    let bytes = std::fs::read(machine.disk(1)).unwrap();
+    let host = TestHost::with(2, &[]);
+    let bytes = std::fs::read(host.disk(1)).unwrap();
     let at = bytes[..1 << 20].windows(11).rposition(|word| word == b"extent_size").unwrap();
-    open(machine.disk(1).as_ref()).unwrap().write(at as u64, b"junk").unwrap();
-    assert!(machine.says("vgs", "").2.contains("/disks/1 is corrupt"));
-    machine.succeeds("vgck --updatemetadata vg");
-    machine.does("vgs");
+    open(host.disk(1).as_ref()).unwrap().write(at as u64, b"junk").unwrap();
+    assert!(host.run_with_input("vgs", "").2.contains("/disks/1 is corrupt"));
+    host.succeeds("vgck --updatemetadata vg");
+    host.run_ok("vgs");
 }
 
 #[test]
 fn malformed_selections_remove_nothing() {
-    let machine = TestHost::with(1, &["lvcreate -an -Zn -L4m -n db --addtag a vg"]);
-    machine.refuses("lvremove -f -S lv_name!={db,www}", "A list cannot be used");
-    machine.refuses("lvremove -f -S lv_name=~", "Regular expression expected");
-    machine.refuses("lvremove -f -S lv_tags={a,b||c}", "Only one type of logical operator");
+    let host = TestHost::with(1, &["lvcreate -an -Zn -L4m -n db --addtag a vg"]);
+    host.refuses("lvremove -f -S lv_name!={db,www}", "A list cannot be used");
+    host.refuses("lvremove -f -S lv_name=~", "Regular expression expected");
+    host.refuses("lvremove -f -S lv_tags={a,b||c}", "Only one type of logical operator");
     for selection in ["lv_size!=-1", "lv_size!=auto", "lv_size!=\"\""] {
-        machine.refuses(&format!("lvremove -f -S {selection}"), "Failed to parse");
+        host.refuses(&format!("lvremove -f -S {selection}"), "Failed to parse");
     }
-    machine.refuses("lvremove -f -S vg_permissions!=writable", "Unknown value");
+    host.refuses("lvremove -f -S vg_permissions!=writable", "Unknown value");
     for selection in [
         "lv_tags={}",
         "data_percent!=0",
@@ -293,7 +291,7 @@ fn malformed_selections_remove_nothing() {
         "vg_permissions!=rw",
         "lv_active!=0",
     ] {
-        assert_eq!(machine.report(&format!("lvs -o lv_name -S {selection}")), "", "{selection}");
+        assert_eq!(host.report(&format!("lvs -o lv_name -S {selection}")), "", "{selection}");
     }
 }
 
@@ -306,117 +304,112 @@ fn selection_is_rechecked_under_lock() {
         "pvchange -xn @old",
         "pvchange -xn -S pv_tags=old",
     ] {
-        let machine =
+        let host =
             TestHost::with(1, &["lvcreate -an -Zn -L4m -n db --addtag old vg", "pvchange --addtag old %0"]);
-        let tagged = machine.folder.path("tagged");
-        std::fs::copy(machine.disk(0), &tagged).unwrap();
-        machine.succeeds("lvchange --deltag old vg/db");
-        machine.succeeds("pvchange --deltag old %0");
+        let tagged = host.test_dir.path("tagged");
+        std::fs::copy(host.disk(0), &tagged).unwrap();
+        host.succeeds("lvchange --deltag old vg/db");
+        host.succeeds("pvchange --deltag old %0");
         // The first scan still sees the tag.
         let first = Mutex::new(Some(tagged));
         let open_stale_once =
             move |path: &std::path::Path| open(first.lock().unwrap().take().as_deref().unwrap_or(path));
         let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
         let (code, _, err) =
-            Terminal::capture(machine.folder.root(), "", |t| crate::run_on(&open_stale_once, &words, t));
+            Terminal::capture(host.test_dir.root(), "", |t| crate::run_on(&open_stale_once, &words, t));
         assert!(code == 5 && err.contains("no longer matches the selection"), "{line}: {err}");
-        assert_eq!(machine.report("lvs -o lv_name"), "db");
-        assert_eq!(machine.report("pvs -o pv_allocatable"), "allocatable");
+        assert_eq!(host.report("lvs -o lv_name"), "db");
+        assert_eq!(host.report("pvs -o pv_allocatable"), "allocatable");
     }
 }
 
 #[test]
 fn pvmove_rejects_a_volume_of_another_group() {
-    let machine = TestHost::with(2, &["lvcreate -an -Zn -L4m -n db vg %0"]);
-    machine.refuses("pvmove -n other/db %0", "must be in the same VG");
-    machine.succeeds("pvmove -n /dev/vg/db %0");
+    let host = TestHost::with(2, &["lvcreate -an -Zn -L4m -n db vg %0"]);
+    host.refuses("pvmove -n other/db %0", "must be in the same VG");
+    host.succeeds("pvmove -n /dev/vg/db %0");
 }
 
 #[test]
 fn test_mode_writes_no_backup_and_disabled_events_activate_nothing() {
-    let machine = TestHost::with(1, &["lvcreate -an -Zn -L4m -n db vg"]);
-    let file = machine.folder.path("backup");
-    machine.succeeds(&format!("vgcfgbackup --test -f {} vg", file.display()));
+    let host = TestHost::with(1, &["lvcreate -an -Zn -L4m -n db vg"]);
+    let file = host.test_dir.path("backup");
+    host.succeeds(&format!("vgcfgbackup --test -f {} vg", file.display()));
     assert!(!file.exists());
     for line in ["pvscan --cache -aay", "vgchange -aay --autoactivation event"] {
-        machine.refuses(line, "Cannot activate");
-        machine.succeeds(&format!("{line} --config global/event_activation=0"));
+        host.refuses(line, "Cannot activate");
+        host.succeeds(&format!("{line} --config global/event_activation=0"));
     }
 }
 
 #[test]
 fn removing_inactive_origin_with_snapshots_requires_confirmation() {
-    let machine = TestHost::with(1, &["lvcreate -an -Zn -L4m -n db vg", "lvcreate -an -l1 -s -n snap vg/db"]);
-    machine.refuses("lvremove vg/db", "with 1 snapshot(s)");
-    machine.succeeds("lvremove -y vg/db");
+    let host = TestHost::with(1, &["lvcreate -an -Zn -L4m -n db vg", "lvcreate -an -l1 -s -n snap vg/db"]);
+    host.refuses("lvremove vg/db", "with 1 snapshot(s)");
+    host.succeeds("lvremove -y vg/db");
 }
 
 #[test]
 fn relative_reduction_is_rounded_down() {
-    let machine = TestHost::with(1, &["lvcreate -an -Zn -L8m -n db vg", "lvreduce -f -L-1500k vg/db"]);
-    assert_eq!(machine.report("lvs -o lv_size vg/db"), "7.00");
-    machine.succeeds("lvreduce -f -l-20%LV vg/db");
-    assert_eq!(machine.report("lvs -o lv_size vg/db"), "6.00");
+    let host = TestHost::with(1, &["lvcreate -an -Zn -L8m -n db vg", "lvreduce -f -L-1500k vg/db"]);
+    assert_eq!(host.report("lvs -o lv_size vg/db"), "7.00");
+    host.succeeds("lvreduce -f -l-20%LV vg/db");
+    assert_eq!(host.report("lvs -o lv_size vg/db"), "6.00");
 }
 
 #[test]
 fn lvrename_stays_within_one_group() {
-    let machine = TestHost::with(1, &["lvcreate -an -Zn -L4m -n db vg"]);
-    machine.refuses("lvrename vg/db other/www", "is not in volume group");
+    let host = TestHost::with(1, &["lvcreate -an -Zn -L4m -n db vg"]);
+    host.refuses("lvrename vg/db other/www", "is not in volume group");
 }
 
 #[test]
 fn vgremove_refuses_ambiguous_group_name() {
-    let (machine, other) = (TestHost::with(1, &[]), TestHost::with(1, &[]));
-    std::fs::copy(other.disk(0), machine.disk(1)).unwrap();
-    machine.refuses("vgremove -f vg", "Multiple VGs found with the same name");
+    let (host, other) = (TestHost::with(1, &[]), TestHost::with(1, &[]));
+    std::fs::copy(other.disk(0), host.disk(1)).unwrap();
+    host.refuses("vgremove -f vg", "Multiple VGs found with the same name");
 }
 
 #[test]
 fn force_does_not_wipe_a_partition_table() {
     use std::os::unix::fs::FileExt;
-    let machine = TestHost::new(1);
-    std::fs::File::options()
-        .write(true)
-        .open(machine.disk(0))
-        .unwrap()
-        .write_all_at(b"EFI PART", 512)
-        .unwrap();
-    machine.refuses("pvcreate -f %0", "Aborted wiping of gpt");
+    let host = TestHost::new(1);
+    std::fs::File::options().write(true).open(host.disk(0)).unwrap().write_all_at(b"EFI PART", 512).unwrap();
+    host.refuses("pvcreate -f %0", "Aborted wiping of gpt");
 }
 
 #[test]
 fn pvcreate_rejects_restore_file_whose_pe_start_overlaps_the_label() {
-    let machine = TestHost::with(1, &[]);
-    let uuid = machine.report("pvs -o pv_uuid %0");
-    let file = machine.folder.path("backup").to_string_lossy().into_owned();
-    machine.succeeds(&format!("vgcfgbackup -f {file} vg"));
+    let host = TestHost::with(1, &[]);
+    let uuid = host.report("pvs -o pv_uuid %0");
+    let file = host.test_dir.path("backup").to_string_lossy().into_owned();
+    host.succeeds(&format!("vgcfgbackup -f {file} vg"));
     let text = std::fs::read_to_string(&file).unwrap();
     assert!(text.contains("pe_start = 2048"), "{text}");
     std::fs::write(&file, text.replace("pe_start = 2048", "pe_start = 7")).unwrap();
-    machine.refuses(&format!("pvcreate -ff -y --uuid {uuid} --restorefile {file} %0"), "Invalid pe_start 7");
+    host.refuses(&format!("pvcreate -ff -y --uuid {uuid} --restorefile {file} %0"), "Invalid pe_start 7");
 }
 
 #[test]
 fn pvcreate_keeps_the_extents_of_a_restore_file_free_of_metadata() {
-    let machine = TestHost::new(1);
-    machine.succeeds("vgcreate -s 1m vg %0");
-    let uuid = machine.report("pvs -o pv_uuid %0");
-    let file = machine.folder.path("backup").to_string_lossy().into_owned();
-    machine.succeeds(&format!("vgcfgbackup -f {file} vg"));
+    let host = TestHost::new(1);
+    host.succeeds("vgcreate -s 1m vg %0");
+    let uuid = host.report("pvs -o pv_uuid %0");
+    let file = host.test_dir.path("backup").to_string_lossy().into_owned();
+    host.succeeds(&format!("vgcfgbackup -f {file} vg"));
     let restore = format!("pvcreate -ff -y --uuid {uuid} --restorefile {file}");
     for options in ["--pvmetadatacopies 2", "--setphysicalvolumesize 32m"] {
-        machine.refuses(&format!("{restore} {options} %0"), "the restore file has extents");
+        host.refuses(&format!("{restore} {options} %0"), "the restore file has extents");
     }
     for options in ["-t --pvmetadatacopies 0", "-t --bootloaderareasize 512k", "--pvmetadatacopies 1"] {
-        machine.succeeds(&format!("{restore} {options} %0"));
+        host.succeeds(&format!("{restore} {options} %0"));
     }
 }
 
 #[test]
 fn shared_activation_is_not_reported_as_exclusive() {
-    let machine = TestHost::with(1, &["lvcreate -an -l1 -n one vg", "lvcreate -an -l1 -n all vg"]);
-    let shared = ActiveVolume { is_shared: true, ..machine.active("vg", "all") };
-    let _server = machine.daemon(vec![machine.active("vg", "one"), shared]);
-    assert_eq!(machine.report("lvs -o lv_name,lv_active_exclusively vg"), "all one active exclusively");
+    let host = TestHost::with(1, &["lvcreate -an -l1 -n one vg", "lvcreate -an -l1 -n all vg"]);
+    let shared = ActiveVolume { is_shared: true, ..host.active("vg", "all") };
+    let _server = host.daemon(vec![host.active("vg", "one"), shared]);
+    assert_eq!(host.report("lvs -o lv_name,lv_active_exclusively vg"), "all one active exclusively");
 }

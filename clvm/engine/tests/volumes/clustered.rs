@@ -63,7 +63,7 @@ struct MockPeer {
     /// The volumes that were suspended on the other node.
     held: Mutex<Vec<Uuid>>,
     /// The volumes that this node has locked, and whether each lock is exclusive.
-    rights: Mutex<BTreeMap<Uuid, bool>>,
+    locks: Mutex<BTreeMap<Uuid, bool>>,
     /// Runs while this node acquires its next lock.
     meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
@@ -80,18 +80,18 @@ impl MockPeer {
 
 impl PeerNodes for MockPeer {
     fn step(&self, _: Uuid, step: clvm_cluster::BackupStep) -> Vec<String> {
-        panic!("nothing is copied here: {step:?}")
+        panic!("unexpected backup request: {step:?}")
     }
 
     fn nodes(&self) -> (u32, Vec<u32>) {
-        panic!("nothing is copied here")
+        panic!("unexpected backup request")
     }
 
     fn suspend(&self, group: Uuid, volumes: Vec<Uuid>) -> Result<(), VolumeError> {
         self.held.lock().unwrap().extend(&volumes);
         self.other().hold(group, &volumes, self.next())?;
         match self.is_cut.load(Ordering::Relaxed) {
-            true => Err(VolumeError::new("node 2 does not answer")),
+            true => Err(VolumeError::new("node 2 is not responding")),
             false => Ok(()),
         }
     }
@@ -106,16 +106,16 @@ impl PeerNodes for MockPeer {
         volume: &LogicalVolume,
         is_exclusive: bool,
     ) -> Result<Option<bool>, VolumeError> {
-        let there = self.other().list().iter().any(|active| active.uuid == volume.uuid.to_string());
-        if there && is_exclusive {
+        let is_active = self.other().list().iter().any(|active| active.uuid == volume.uuid.to_string());
+        if is_active && is_exclusive {
             return Err(VolumeError::busy(format!("{} is in use on the other node", volume.name)));
         }
         self.meanwhile.lock().unwrap().take().into_iter().for_each(|happen| happen());
-        Ok(self.rights.lock().unwrap().insert(volume.uuid, is_exclusive))
+        Ok(self.locks.lock().unwrap().insert(volume.uuid, is_exclusive))
     }
 
     fn release(&self, _: Uuid, volume: Uuid) {
-        self.rights.lock().unwrap().remove(&volume);
+        self.locks.lock().unwrap().remove(&volume);
     }
 
     fn activate(&self, group: &str, volumes: &[String]) -> Vec<String> {
@@ -137,11 +137,11 @@ impl PeerNodes for MockPeer {
 
 struct NodePair {
     nodes: [(Arc<Registry>, Arc<VolumeEngine>, Arc<MockPeer>); 2],
-    around: [Arc<MockVolumeHost>; 2],
+    host: [Arc<MockVolumeHost>; 2],
     label: Label,
     group: VolumeGroup,
     random: SeededRandom,
-    folders: [TestDir; 2],
+    test_dirs: [TestDir; 2],
 }
 
 impl NodePair {
@@ -149,18 +149,18 @@ impl NodePair {
     fn new() -> NodePair {
         let disk: Arc<dyn BlockDevice> = Arc::new(MemoryDevice::new(256 * MIB, 512));
         let mut random = SeededRandom::new(5);
-        let folders = [TestDir::new(), TestDir::new()];
+        let test_dirs = [TestDir::new(), TestDir::new()];
         // Do not scan the devices of the host that runs the test.
-        for folder in &folders {
-            folder.put("/etc/lvm/lvm.conf", "devices { scan = [] }\n");
+        for test_dir in &test_dirs {
+            test_dir.put("/etc/lvm/lvm.conf", "devices { scan = [] }\n");
         }
-        let around = [(); 2].map(|()| Arc::<MockVolumeHost>::default());
+        let host = [(); 2].map(|()| Arc::<MockVolumeHost>::default());
         let nodes = [0, 1].map(|node| {
-            let folder = &folders[node];
+            let test_dir = &test_dirs[node];
             let registry = Arc::<Registry>::default();
             assert!(registry.insert(DISK, Arc::clone(&disk)).is_ok());
-            let around = Arc::clone(&around[node]);
-            let volumes = Arc::new(VolumeEngine::new(folder.root().clone(), Arc::clone(&registry), around));
+            let host = Arc::clone(&host[node]);
+            let volumes = Arc::new(VolumeEngine::new(test_dir.root().clone(), Arc::clone(&registry), host));
             (registry, volumes, Arc::<MockPeer>::default())
         });
         for (own, other) in [(0, 1), (1, 0)] {
@@ -169,10 +169,10 @@ impl NodePair {
         }
         let (uuid, device) = (Uuid::random(&mut random), SharedDisk(Arc::clone(&disk)));
         let label = clvm_store::pv::create(&device, uuid, None, &PvLayout::default()).unwrap();
-        let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
-        let wish = CreateGroup { is_clustered: true, ..CreateGroup::new("vg") };
-        let group = create_group(&wish, &[NewPv::of(&label, DISK)], &mut occasion).unwrap();
-        let mut pair = NodePair { nodes, around, label, group: group.clone(), random, folders };
+        let mut context = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+        let request = CreateGroup { is_clustered: true, ..CreateGroup::new("vg") };
+        let group = create_group(&request, &[NewPv::of(&label, DISK)], &mut context).unwrap();
+        let mut pair = NodePair { nodes, host, label, group: group.clone(), random, test_dirs };
         pair.commit(0, 0, group).unwrap();
         pair
     }
@@ -194,15 +194,15 @@ impl NodePair {
         node: usize,
         change: impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> clvm_volume::ChangeResult,
     ) -> Result<Vec<String>, VolumeError> {
-        let mut occasion = ChangeContext::new(&mut self.random, 1_800_000_000, "node1");
-        let next = change(&self.group, &mut occasion).unwrap();
+        let mut context = ChangeContext::new(&mut self.random, 1_800_000_000, "node1");
+        let next = change(&self.group, &mut context).unwrap();
         self.commit(node, self.group.seqno, next)
     }
 
     fn activate(&self, node: usize, name: &str) {
         let (group, volumes, devices) = ("vg".to_owned(), vec![name.to_owned()], self.devices());
-        let wish = ActivateRequest { group, volumes, devices, ..ActivateRequest::default() };
-        self.nodes[node].1.activate(&wish).unwrap();
+        let request = ActivateRequest { group, volumes, devices, ..ActivateRequest::default() };
+        self.nodes[node].1.activate(&request).unwrap();
     }
 
     fn device(&self, node: usize, name: &str) -> Arc<dyn BlockDevice> {
@@ -214,9 +214,9 @@ fn linear(
     name: &'static str,
     extents: u32,
 ) -> impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> clvm_volume::ChangeResult {
-    move |group, occasion| {
-        let wish = CreateLv { name: Some(name), ..CreateLv::linear(group, SizeSpec::Extents(extents)) };
-        create(group, &wish, occasion)
+    move |group, context| {
+        let request = CreateLv { name: Some(name), ..CreateLv::linear(group, SizeSpec::Extents(extents)) };
+        create(group, &request, context)
     }
 }
 
@@ -242,11 +242,11 @@ fn extension_on_one_node_is_immediately_usable_on_peer() {
         });
         for extents in 5..12 {
             let size = SizeSpec::Extents(extents);
-            let remarks = pair.change(0, |group, occasion| {
+            let remarks = pair.change(0, |group, context| {
                 let (choice, stripes) = (PvSelection::all(group), None);
-                let wish =
+                let request =
                     ExtendLv { name: "shared", size, is_added: false, stripes, choice, allocation: None };
-                extend(group, &wish, occasion)
+                extend(group, &request, context)
             });
             assert_eq!(remarks.unwrap(), Vec::<String>::new());
             let sizes = [0, 1].map(|node| pair.device(node, "shared").geometry().size_bytes);
@@ -256,8 +256,8 @@ fn extension_on_one_node_is_immediately_usable_on_peer() {
                 .unwrap()
                 .write(last, &[extents as u8; 4096], true)
                 .unwrap();
-            let there = BlockingDevice::open(pair.device(1, "shared")).unwrap();
-            assert_eq!(there.read(last, 4096).unwrap()[..], [extents as u8; 4096]);
+            let is_active = BlockingDevice::open(pair.device(1, "shared")).unwrap();
+            assert_eq!(is_active.read(last, 4096).unwrap()[..], [extents as u8; 4096]);
         }
         stop.store(true, Ordering::Relaxed);
         writes.join().unwrap();
@@ -270,53 +270,55 @@ fn change_is_refused_if_a_node_cannot_apply_it() {
     pair.change(0, linear("one", 4)).unwrap();
     pair.change(0, linear("two", 4)).unwrap();
     (0..2).for_each(|node| pair.activate(node, "two"));
-    assert!(pair.nodes[0].2.held.lock().unwrap().is_empty(), "nothing moves for a new volume");
+    assert!(pair.nodes[0].2.held.lock().unwrap().is_empty(), "a new volume must not suspend any I/O");
     pair.nodes[0].2.is_cut.store(true, Ordering::Relaxed);
     let before = pair.group.clone();
     let gone = pair.change(0, |group, _| remove::remove(group, "one"));
-    assert_eq!(gone.unwrap_err().words, "node 2 does not answer");
-    assert!(pair.nodes[1].1.held().is_empty(), "the other node goes on");
+    assert_eq!(gone.unwrap_err().words, "node 2 is not responding");
+    assert!(pair.nodes[1].1.held().is_empty(), "the other node must resume I/O");
     pair.nodes[0].2.is_cut.store(false, Ordering::Relaxed);
     assert_eq!(pair.group, before);
     pair.change(0, |group, _| remove::remove(group, "one")).unwrap();
     // Outside a cluster, the node cannot know what the other nodes are doing.
     pair.nodes[0].1.set_peer_nodes(None);
     let alone = pair.change(0, linear("three", 1)).unwrap_err().words;
-    assert!(alone.contains("in no cluster"), "{alone}");
+    assert!(alone.contains("not in a cluster"), "{alone}");
 }
 
 #[test]
 fn commands_wait_for_node_to_join_cluster() {
     let mut pair = NodePair::new();
-    let on_its_way = |pair: &NodePair| {
-        let (_, volumes, line) = pair.nodes[0].clone();
+    let start_joining = |pair: &NodePair| {
+        let (_, volumes, peer) = pair.nodes[0].clone();
         volumes.set_peer_nodes(None);
-        *pair.around[0].absence.lock().unwrap() =
+        *pair.host[0].absence.lock().unwrap() =
             Some(plinth_clvm_engine::JoinError::NoQuorum("no quorum".into()));
-        *pair.around[0].meanwhile.lock().unwrap() =
-            Some(Box::new(move || volumes.set_peer_nodes(Some(line))));
+        *pair.host[0].meanwhile.lock().unwrap() = Some(Box::new(move || volumes.set_peer_nodes(Some(peer))));
     };
-    let there = |pair: &NodePair| [0, 1].map(|node| pair.nodes[node].0.get("/dev/vg/one").is_some());
-    on_its_way(&pair);
+    let is_active = |pair: &NodePair| [0, 1].map(|node| pair.nodes[node].0.get("/dev/vg/one").is_some());
+    start_joining(&pair);
     pair.change(0, linear("one", 4)).unwrap();
-    on_its_way(&pair);
+    start_joining(&pair);
     let (group, volumes, devices) = ("vg".to_owned(), vec!["one".to_owned()], pair.devices());
     pair.nodes[0]
         .1
         .activate_cluster_wide(&ActivateRequest { group, volumes, devices, ..ActivateRequest::default() })
         .unwrap();
-    assert_eq!(there(&pair), [true; 2]);
+    assert_eq!(is_active(&pair), [true; 2]);
     // A node that fails to join reports why, and does not claim to have notified the others.
     pair.nodes[0].1.set_peer_nodes(None);
     let refused = pair.change(0, linear("two", 1)).unwrap_err();
-    assert_eq!(refused.words, "VG vg: it is clustered, and this node has no quorum");
-    let go = DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() };
-    let refused = pair.nodes[0].1.deactivate_cluster_wide(&go).unwrap_err();
-    assert_eq!(refused.words, "VG vg: its volumes stay active on other nodes: this node has no quorum");
-    assert_eq!(there(&pair), [false, true]);
-    on_its_way(&pair);
-    pair.nodes[0].1.deactivate_cluster_wide(&go).unwrap();
-    assert_eq!(there(&pair), [false; 2]);
+    assert_eq!(refused.words, "VG vg is clustered, but this node has no quorum");
+    let deactivation = DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() };
+    let refused = pair.nodes[0].1.deactivate_cluster_wide(&deactivation).unwrap_err();
+    assert_eq!(
+        refused.words,
+        "VG vg: cannot deactivate its volumes on the other nodes: this node has no quorum"
+    );
+    assert_eq!(is_active(&pair), [false, true]);
+    start_joining(&pair);
+    pair.nodes[0].1.deactivate_cluster_wide(&deactivation).unwrap();
+    assert_eq!(is_active(&pair), [false; 2]);
 }
 
 /// lvm.conf as `lvmconf --enable-cluster` leaves it.
@@ -326,15 +328,16 @@ const CLUSTER_LVM_CONF: &str = "devices { scan = [] }\nglobal { locking_type = 3
 fn groups_autoactivate_once_per_boot_not_on_daemon_restart() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
-    pair.folders[1].put("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
-    let (registry, volumes, line) = pair.nodes[1].clone();
+    pair.test_dirs[1].put("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
+    let (registry, volumes, peer) = pair.nodes[1].clone();
     volumes.run_boot_activation(&mut BootActivation::default());
     let left = volumes
         .deactivate(&DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() })
         .unwrap();
     assert_eq!(left, ["/dev/vg/one"]);
-    let next = VolumeEngine::new(pair.folders[1].root().clone(), registry, Arc::<MockVolumeHost>::default());
-    next.set_peer_nodes(Some(line));
+    let next =
+        VolumeEngine::new(pair.test_dirs[1].root().clone(), registry, Arc::<MockVolumeHost>::default());
+    next.set_peer_nodes(Some(peer));
     next.run_boot_activation(&mut BootActivation::default());
     assert_eq!(next.list(), []);
 }
@@ -343,13 +346,13 @@ fn groups_autoactivate_once_per_boot_not_on_daemon_restart() {
 fn backing_disk_of_pending_replicated_device_is_not_activated() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
-    pair.folders[1].put("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
+    pair.test_dirs[1].put("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
     let volumes = &pair.nodes[1].1;
     for (configured_backing_disks, active) in
         [(Ok(vec![DISK.to_owned()]), 0), (Err("drbd.conf: line 3".to_owned()), 0), (Ok(Vec::new()), 1)]
     {
         let is_known = configured_backing_disks.is_ok();
-        *pair.around[1].configured_backing_disks.lock().unwrap() = Some(configured_backing_disks);
+        *pair.host[1].configured_backing_disks.lock().unwrap() = Some(configured_backing_disks);
         volumes.run_boot_activation(&mut BootActivation::default());
         assert_eq!(volumes.list().len(), active);
         assert_eq!(volumes.activate_for_peer("vg", &["one".to_owned()]).is_ok(), is_known);
@@ -362,12 +365,12 @@ fn snapshot_is_refused_while_origin_is_active_on_two_nodes() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
     (0..2).for_each(|node| pair.activate(node, "one"));
-    let snapshot = |group: &VolumeGroup, occasion: &mut ChangeContext<'_>| {
+    let snapshot = |group: &VolumeGroup, context: &mut ChangeContext<'_>| {
         let (size, choice) = (SizeSpec::Extents(1), PvSelection::all(group));
         let (chunk_size, is_read_only) = (8, false);
-        let wish =
+        let request =
             CreateSnapshot { name: Some("snap"), origin: "one", size, chunk_size, choice, is_read_only };
-        create_snapshot(group, &wish, occasion)
+        create_snapshot(group, &request, context)
     };
     let refused = pair.change(0, snapshot).unwrap_err();
     assert!(refused.is_busy && refused.words.contains("in use on the other node"), "{refused}");
@@ -392,13 +395,17 @@ fn volume_in_use_on_another_node_cannot_be_removed_or_reduced() {
     let (group, from, devices) = (pair.group.uuid.to_string(), pair.group.seqno, pair.devices());
     let gone = pair.nodes[0].1.commit(&CommitRequest { group, from, text, devices }).unwrap_err();
     assert!(gone.words.contains("in use on the other node"), "{gone}");
-    assert!(pair.nodes[0].2.rights.lock().unwrap().is_empty(), "nothing is left of that");
+    assert!(pair.nodes[0].2.locks.lock().unwrap().is_empty(), "the refused changes left a lock behind");
     // The node that uses the volume may reduce and remove it.
     pair.change(1, reduce).unwrap();
     let one = pair.group.lvs[0].uuid;
-    assert_eq!(pair.nodes[1].2.rights.lock().unwrap().get(&one), Some(&false), "beside others again");
+    assert_eq!(
+        pair.nodes[1].2.locks.lock().unwrap().get(&one),
+        Some(&false),
+        "the lock must be shared again"
+    );
     pair.change(1, remove).unwrap();
-    assert!(pair.nodes[1].2.rights.lock().unwrap().is_empty());
+    assert!(pair.nodes[1].2.locks.lock().unwrap().is_empty());
 }
 
 #[test]
@@ -408,19 +415,19 @@ fn refused_exclusive_activation_keeps_all_existing_locks() {
     pair.change(0, linear("two", 4)).unwrap();
     pair.activate(0, "one");
     (0..2).for_each(|node| pair.activate(node, "two"));
-    let before = pair.nodes[0].2.rights.lock().unwrap().clone();
+    let before = pair.nodes[0].2.locks.lock().unwrap().clone();
     assert_eq!(before.values().collect::<Vec<_>>(), [&false; 2]);
     let volumes = vec!["one".to_owned(), "two".to_owned()];
     let (group, devices, share) = ("vg".to_owned(), pair.devices(), ClusterActivation::Exclusive);
-    let wish = ActivateRequest { group, volumes, devices, share, ..ActivateRequest::default() };
-    assert!(pair.nodes[0].1.activate(&wish).unwrap_err().is_busy);
-    assert_eq!(*pair.nodes[0].2.rights.lock().unwrap(), before);
+    let request = ActivateRequest { group, volumes, devices, share, ..ActivateRequest::default() };
+    assert!(pair.nodes[0].1.activate(&request).unwrap_err().is_busy);
+    assert_eq!(*pair.nodes[0].2.locks.lock().unwrap(), before);
     pair.nodes[1]
         .1
         .deactivate(&DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() })
         .unwrap();
-    pair.nodes[0].1.activate(&wish).unwrap();
-    assert_eq!(pair.nodes[0].2.rights.lock().unwrap().values().collect::<Vec<_>>(), [&true; 2]);
+    pair.nodes[0].1.activate(&request).unwrap();
+    assert_eq!(pair.nodes[0].2.locks.lock().unwrap().values().collect::<Vec<_>>(), [&true; 2]);
 }
 
 #[test]
@@ -438,7 +445,7 @@ fn exclusive_lock_is_weakened_only_after_the_volume_is_recorded_as_shared() {
     let observer = Arc::clone(engine);
     *peer.meanwhile.lock().unwrap() = Some(Box::new(move || assert!(observer.list()[0].is_shared)));
     activate(ClusterActivation::Local);
-    assert_eq!(peer.rights.lock().unwrap().values().collect::<Vec<_>>(), [&false]);
+    assert_eq!(peer.locks.lock().unwrap().values().collect::<Vec<_>>(), [&false]);
 }
 
 #[test]
@@ -500,10 +507,10 @@ fn read_only_observer_can_read_pv_metadata_but_not_data() {
         let mut bytes = [1; 512];
         clvm_store::Device::read(&view(name), offset, &mut bytes).map(|()| bytes)
     };
-    assert_eq!(read("/dev/plain", 0).unwrap(), [0; 512], "what is no PV is nobody's business");
+    assert_eq!(read("/dev/plain", 0).unwrap(), [0; 512], "a device that is not a PV must read as zeroes");
     for (name, offset) in [(DISK, 8 * MIB), ("/dev/plain", 8 * MIB)] {
         let refused = read(name, offset).unwrap_err().to_string();
-        assert!(refused.contains("only metadata of PVs"), "{refused}");
+        assert!(refused.contains("can read only PV metadata"), "{refused}");
     }
 }
 
@@ -531,7 +538,7 @@ fn volume_activated_during_self_fencing_is_also_released() {
     }
     pair.activate(1, "one");
     let (volumes, first) = (Arc::clone(&pair.nodes[1].1), pair.device(1, "one"));
-    let (tell, told) = std::sync::mpsc::channel();
+    let (tell, active_volume) = std::sync::mpsc::channel();
     let meanwhile = move || {
         let user = BlockingDevice::open(first).unwrap();
         tell.send(std::thread::spawn(move || volumes.give_up("this node was fenced"))).unwrap();
@@ -539,7 +546,7 @@ fn volume_activated_during_self_fencing_is_also_released() {
     };
     *pair.nodes[1].2.meanwhile.lock().unwrap() = Some(Box::new(meanwhile));
     pair.activate(1, "two");
-    told.recv().unwrap().join().unwrap();
+    active_volume.recv().unwrap().join().unwrap();
     assert!(pair.nodes[1].0.get("/dev/vg/two").is_none() && pair.nodes[1].1.list().is_empty());
     assert_eq!(pair.nodes[1].1.awaited().len(), 2);
 }
@@ -548,22 +555,22 @@ fn volume_activated_during_self_fencing_is_also_released() {
 fn activation_mode_determines_nodes_where_volume_is_active() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
-    let wish = |share| {
+    let request = |share| {
         let (group, volumes) = ("vg".to_owned(), vec!["one".to_owned()]);
         ActivateRequest { group, volumes, devices: pair.devices(), share, ..ActivateRequest::default() }
     };
-    let there = || [0, 1].map(|node| pair.nodes[node].0.get("/dev/vg/one").is_some());
-    let go = DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() };
-    for (share, is_there) in [
+    let is_active = || [0, 1].map(|node| pair.nodes[node].0.get("/dev/vg/one").is_some());
+    let deactivation = DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() };
+    for (share, expected) in [
         (ClusterActivation::Automatic, [true; 2]),
         (ClusterActivation::Shared, [true; 2]),
         (ClusterActivation::Exclusive, [true, false]),
         (ClusterActivation::Local, [true, false]),
     ] {
-        pair.nodes[0].1.activate_cluster_wide(&wish(share)).unwrap();
-        assert_eq!(there(), is_there, "{share:?}");
-        pair.nodes[0].1.deactivate_cluster_wide(&go).unwrap();
-        assert_eq!(there(), [false; 2], "{share:?}");
+        pair.nodes[0].1.activate_cluster_wide(&request(share)).unwrap();
+        assert_eq!(is_active(), expected, "{share:?}");
+        pair.nodes[0].1.deactivate_cluster_wide(&deactivation).unwrap();
+        assert_eq!(is_active(), [false; 2], "{share:?}");
     }
 }
 
@@ -629,8 +636,8 @@ fn unclustered_volume_on_remote_disk_is_active_on_one_node_only() {
         let [first, second] = pair.reach_by(names);
         pair.set_clustered(&first, false).unwrap();
         pair.activate_by(0, &first).unwrap();
-        let right = pair.around[0].rights.lock().unwrap().first().cloned();
-        *pair.around[1].taken.lock().unwrap() = Some(right.expect("the first node has taken a right"));
+        let lock_name = pair.host[0].locks.lock().unwrap().first().cloned();
+        *pair.host[1].taken.lock().unwrap() = Some(lock_name.expect("the first node holds a lock"));
         let refused = pair.activate_by(1, &second).unwrap_err();
         assert_eq!(refused.words, "Logical volume vg/one is in use on node 2");
     }

@@ -18,12 +18,12 @@ fn linear(
     name: &'static str,
     extents: u32,
 ) -> impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> ChangeResult {
-    move |group, occasion| {
+    move |group, context| {
         let choice = PvSelection::all(group).only(&[0]);
         create(
             group,
             &CreateLv { name: Some(name), choice, ..CreateLv::linear(group, SizeSpec::Extents(extents)) },
-            occasion,
+            context,
         )
     }
 }
@@ -39,7 +39,7 @@ fn activation_reports_undersized_disk_until_it_grows() {
     node.activate("vgx", &["first"]).unwrap();
     let refused = node.activate("vgx", &["last"]).unwrap_err().words;
     let words =
-        format!("vgx/last ends at byte {} of {}, which has {} bytes", 17 * MIB, node.disks[0], 15 * MIB);
+        format!("vgx/last ends at byte {} of {}, which has only {} bytes", 17 * MIB, node.disks[0], 15 * MIB);
     assert!(refused.contains(&words), "{refused}");
     disk.set_len(17 * MIB).unwrap();
     node.activate("vgx", &["last"]).unwrap();
@@ -52,11 +52,11 @@ fn disk_removed_from_idle_open_volume_can_be_added_again() {
     node.create("vgx");
     node.change("vgx", linear("lin", 1));
     node.activate("vgx", &["lin"]).unwrap();
-    node.change("vgx", |group, occasion| add_image(group, "lin", &PvSelection::all(group), occasion));
+    node.change("vgx", |group, context| add_image(group, "lin", &PvSelection::all(group), context));
     let user = node.open("/dev/vgx/lin");
     user.write(0, &[7; 4096], true).unwrap();
     node.change("vgx", |group, _| remove_image(group, "lin", None));
-    node.change("vgx", |group, occasion| add_image(group, "lin", &PvSelection::all(group), occasion));
+    node.change("vgx", |group, context| add_image(group, "lin", &PvSelection::all(group), context));
     assert_eq!(user.read(0, 4096).unwrap()[..], [7; 4096]);
 }
 
@@ -66,7 +66,7 @@ fn copy_of_a_disk_never_replaces_the_one_in_use() {
     node.create("vgx");
     let group = node.change("vgx", linear("home", 1));
     node.activate("vgx", &["home"]).unwrap();
-    let copy = node.folder.put("copy", std::fs::read(&node.disks[0]).unwrap());
+    let copy = node.test_dir.put("copy", std::fs::read(&node.disks[0]).unwrap());
     let user = node.open("/dev/vgx/home");
     user.write(0, &[7; 4096], true).unwrap();
     node.disks[0] = copy.to_str().unwrap().to_owned();
@@ -81,8 +81,8 @@ fn copy_of_a_disk_never_replaces_the_one_in_use() {
     }
     assert_eq!(user.read(0, 4096).unwrap()[..], [7; 4096]);
     // A link to the original counts as the same disk.
-    let link = node.folder.path("link");
-    std::os::unix::fs::symlink(node.folder.path("disk0"), &link).unwrap();
+    let link = node.test_dir.path("link");
+    std::os::unix::fs::symlink(node.test_dir.path("disk0"), &link).unwrap();
     node.disks[0] = link.to_str().unwrap().to_owned();
     node.commit(group.seqno, &next).unwrap();
 }
@@ -93,8 +93,8 @@ fn change_that_lost_a_race_zeroes_nothing() {
     node.create("vgx");
     let planned_from = node.change("vgx", linear("old", 1));
     let mut random = SeededRandom::new(9);
-    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node2");
-    let late = add_image(&planned_from, "old", &PvSelection::all(&planned_from), &mut occasion).unwrap();
+    let mut context = ChangeContext::new(&mut random, 1_800_000_000, "node2");
+    let late = add_image(&planned_from, "old", &PvSelection::all(&planned_from), &mut context).unwrap();
     // The faster change takes the extent that the slower change planned to use for its first log.
     node.change("vgx", linear("new", 1));
     node.activate("vgx", &["new"]).unwrap();
@@ -114,11 +114,11 @@ fn read_only_volume_list_holds_across_a_restart_until_a_refresh() {
     node.create("vgx");
     node.change("vgx", linear("listed", 1));
     node.change("vgx", linear("other", 1));
-    node.folder.put("/etc/lvm/lvm.conf", "activation { read_only_volume_list = [ \"vgx/listed\" ] }");
+    node.test_dir.put("/etc/lvm/lvm.conf", "activation { read_only_volume_list = [ \"vgx/listed\" ] }");
     node.activate("vgx", &["listed", "other"]).unwrap();
     let is_writable = |node: &TestNode, name: &str| node.open(name).write(0, &[1; 512], true).is_ok();
     assert!(!is_writable(&node, "/dev/vgx/listed") && is_writable(&node, "/dev/vgx/other"));
-    node.folder.put("/etc/lvm/lvm.conf", "");
+    node.test_dir.put("/etc/lvm/lvm.conf", "");
     node.restart();
     assert!(!is_writable(&node, "/dev/vgx/listed"));
     let (group, volumes) = ("vgx".to_owned(), vec!["listed".to_owned()]);
@@ -140,7 +140,7 @@ fn volume_that_was_deactivated_without_a_daemon_stays_inactive() {
     node.change("vgx", linear("stopped", 1));
     let group = node.change("vgx", linear("running", 1));
     node.activate("vgx", &["stopped", "running"]).unwrap();
-    plinth_clvm_engine::deactivate_persisted(node.folder.root(), &group, &["stopped".to_owned()]).unwrap();
+    plinth_clvm_engine::deactivate_persisted(node.test_dir.root(), &group, &["stopped".to_owned()]).unwrap();
     node.restart();
     assert_eq!(node.registry.names(), ["/dev/vgx/running"]);
 }

@@ -19,12 +19,12 @@ fn volume_can_be_created_used_and_removed() {
     let mut node = TestNode::new(&[24, 24]);
     let group = node.create("vgx");
     assert_eq!(node.commit(0, &group).unwrap_err().words.matches("seqno 1").count(), 1);
-    node.change("vgx", |group, occasion| {
+    node.change("vgx", |group, context| {
         let layout = LvLayout::Striped { stripes: 2, stripe_size: 128 };
         create(
             group,
             &CreateLv { name: Some("str"), layout, ..CreateLv::linear(group, SizeSpec::Extents(4)) },
-            occasion,
+            context,
         )
     });
     assert!(node.activate("vgx", &["none"]).unwrap_err().words.contains("Failed to find logical volume"));
@@ -34,19 +34,19 @@ fn volume_can_be_created_used_and_removed() {
     assert_eq!(node.active("str").users, Vec::<String>::new());
     // An open volume cannot be deactivated or removed.
     let refused = node.deactivate("vgx").unwrap_err();
-    assert!(refused.is_busy && refused.words.contains("somebody who has it open"), "{refused}");
+    assert!(refused.is_busy && refused.words.contains("is used by an open handle"), "{refused}");
     assert_eq!(user.read(65536 - 512, 1024).unwrap()[..], [7; 1024]);
     drop(user);
-    node.around.users.lock().unwrap().push(("/dev/vgx/str".into(), "iqn.x LUN 1".into()));
+    node.host.users.lock().unwrap().push(("/dev/vgx/str".into(), "iqn.x LUN 1".into()));
     assert!(node.deactivate("vgx").unwrap_err().words.contains("iqn.x LUN 1"));
     let group = node.group("vgx");
     let gone = remove::remove(&group, "str").unwrap();
     assert!(node.commit(group.seqno, &gone).unwrap_err().is_busy);
-    assert_eq!(node.group("vgx").seqno, group.seqno, "nothing was written");
-    node.around.users.lock().unwrap().clear();
+    assert_eq!(node.group("vgx").seqno, group.seqno, "the refused change was written");
+    node.host.users.lock().unwrap().clear();
     node.commit(group.seqno, &gone).unwrap();
     assert!(node.registry.names().is_empty() && node.volumes.list().is_empty());
-    assert_eq!(*node.around.heard.lock().unwrap(), ["+/dev/vgx/str", "-/dev/vgx/str"]);
+    assert_eq!(*node.host.events.lock().unwrap(), ["+/dev/vgx/str", "-/dev/vgx/str"]);
 }
 
 #[test]
@@ -54,10 +54,10 @@ fn backing_disk_of_replicated_device_is_not_a_pv() {
     let mut node = TestNode::new(&[16, 16]);
     let group = node.create("vgx");
     // The replicated device refers to the PV by a different name.
-    let link = node.folder.path("link");
+    let link = node.test_dir.path("link");
     std::os::unix::fs::symlink(&node.disks[0], &link).unwrap();
     let below = vec![link.to_str().unwrap().to_owned()];
-    *node.around.stacked.lock().unwrap() =
+    *node.host.stacked.lock().unwrap() =
         vec![ReplicatedDevice { name: "/dev/drbd0".into(), below: below.clone(), passed_over: None }];
     let listed = node.volumes.devices();
     assert_eq!((listed.len(), &listed[0].name, listed[0].is_below), (1, &below[0], true));
@@ -75,8 +75,8 @@ fn backing_disk_of_replicated_device_is_not_a_pv() {
 fn pv_in_use_is_locked() {
     let mut node = TestNode::new(&[16]);
     node.create("vgx");
-    node.change("vgx", |group, occasion| {
-        create(group, &CreateLv::linear(group, SizeSpec::Extents(1)), occasion)
+    node.change("vgx", |group, context| {
+        create(group, &CreateLv::linear(group, SizeSpec::Extents(1)), context)
     });
     node.activate("vgx", &["lvol0"]).unwrap();
     let open =
@@ -91,30 +91,30 @@ fn io_continues_while_volume_is_extended_and_moved() {
     let mut node = TestNode::new(&[40, 40]);
     node.create("vgx");
     let choice = |group: &_, pv| PvSelection::all(group).only(&[pv]);
-    node.change("vgx", |group, occasion| {
-        let wish = CreateLv::linear(group, SizeSpec::Extents(2));
-        create(group, &CreateLv { name: Some("lin"), choice: choice(group, 0), ..wish }, occasion)
+    node.change("vgx", |group, context| {
+        let request = CreateLv::linear(group, SizeSpec::Extents(2));
+        create(group, &CreateLv { name: Some("lin"), choice: choice(group, 0), ..request }, context)
     });
     node.activate("vgx", &["lin"]).unwrap();
     let writer = BackgroundWriter::start(&node, "/dev/vgx/lin");
-    node.change("vgx", |group, occasion| {
+    node.change("vgx", |group, context| {
         let (size, choice) = (SizeSpec::Extents(2), choice(group, 1));
-        let wish = ExtendLv { name: "lin", size, is_added: true, stripes: None, choice, allocation: None };
-        extend(group, &wish, occasion)
+        let request = ExtendLv { name: "lin", size, is_added: true, stripes: None, choice, allocation: None };
+        extend(group, &request, context)
     });
     assert_eq!(node.registry.get("/dev/vgx/lin").unwrap().geometry().size_bytes, 16 * MIB);
-    node.change("vgx", |group, occasion| {
+    node.change("vgx", |group, context| {
         let from = (0, std::iter::once(0..100).collect());
         begin(
             group,
             &PvMoveRequest { from, lv: None, choice: PvSelection::all(group), allocation: None },
-            occasion,
+            context,
         )
     });
     assert!(node.active("pvmove0").sync.is_some());
     // Start the background worker only now, because it ends the move as soon as the copy has finished.
     node.start_background_worker();
-    node.until("the move is over", |node| node.group("vgx").lv("pvmove0").is_none());
+    node.until("the move has finished", |node| node.group("vgx").lv("pvmove0").is_none());
     let group = node.change("vgx", |group, _| rename::rename(group, "lin", "other"));
     let round = writer.end();
     let is_left = |lv: &clvm_metadata::LogicalVolume| {
@@ -123,7 +123,7 @@ fn io_continues_while_volume_is_extended_and_moved() {
             .flat_map(|segment| segment.parts())
             .any(|part| matches!(part, SegmentArea::Pv { pv: 0, .. }))
     };
-    assert!(!group.lvs.iter().any(is_left), "all extents are on the second PV");
+    assert!(!group.lvs.iter().any(is_left), "some extents are still on the first PV");
     assert_eq!(node.registry.names(), ["/dev/vgx/other"]);
     is_full_of(&node, "/dev/vgx/other", 8 * MIB, round);
     // The old PV is no longer needed.
@@ -138,11 +138,11 @@ fn io_continues_while_volume_is_extended_and_moved() {
 fn failed_commit_leaves_volume_unchanged() {
     let mut node = TestNode::new(&[16, 16]);
     node.create("vgx");
-    node.change("vgx", |group, occasion| {
+    node.change("vgx", |group, context| {
         create(
             group,
             &CreateLv { name: Some("lin"), ..CreateLv::linear(group, SizeSpec::Extents(1)) },
-            occasion,
+            context,
         )
     });
     node.activate("vgx", &["lin"]).unwrap();
@@ -153,7 +153,7 @@ fn failed_commit_leaves_volume_unchanged() {
     next.seqno = group.seqno;
     assert!(node.commit(group.seqno, &next).is_err());
     let next = extended(&group);
-    assert!(node.commit(group.seqno - 1, &next).unwrap_err().words.contains("read it again"));
+    assert!(node.commit(group.seqno - 1, &next).unwrap_err().words.contains("reread the metadata"));
     assert_eq!(node.registry.get("/dev/vgx/lin").unwrap().geometry().size_bytes, 4 * MIB);
     node.open("/dev/vgx/lin").write(4096, &[6; 4096], true).unwrap();
     node.commit(group.seqno, &next).unwrap();
@@ -163,10 +163,10 @@ fn failed_commit_leaves_volume_unchanged() {
 
 fn extended(group: &VolumeGroup) -> VolumeGroup {
     let mut random = base::random::SeededRandom::new(1);
-    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let mut context = ChangeContext::new(&mut random, 1_800_000_000, "node1");
     let (size, choice) = (SizeSpec::Extents(1), PvSelection::all(group));
-    let wish = ExtendLv { name: "lin", size, is_added: true, stripes: None, choice, allocation: None };
-    extend(group, &wish, &mut occasion).unwrap()
+    let request = ExtendLv { name: "lin", size, is_added: true, stripes: None, choice, allocation: None };
+    extend(group, &request, &mut context).unwrap()
 }
 
 #[test]
@@ -174,12 +174,12 @@ fn volumes_reactivate_after_restart_once_their_pvs_appear() {
     let mut node = TestNode::new(&[16, 16]);
     node.create("vgx");
     for (pv, name) in ["one", "two"].into_iter().enumerate() {
-        node.change("vgx", |group, occasion| {
+        node.change("vgx", |group, context| {
             let choice = PvSelection::all(group).only(&[pv]);
             create(
                 group,
                 &CreateLv { name: Some(name), choice, ..CreateLv::linear(group, SizeSpec::Extents(1)) },
-                occasion,
+                context,
             )
         });
     }
@@ -190,13 +190,13 @@ fn volumes_reactivate_after_restart_once_their_pvs_appear() {
     let (path, away) = (node.disks[1].clone(), format!("{}.away", node.disks[1]));
     std::fs::rename(&path, &away).unwrap();
     node.restart();
-    assert_eq!(node.registry.names(), ["/dev/vgx/one"], "each by its own PVs");
+    assert_eq!(node.registry.names(), ["/dev/vgx/one"], "a volume needs only its own PVs");
     let awaited = node.volumes.awaited();
     assert!(awaited.len() == 1 && awaited[0].0 == "/dev/vgx/two", "{awaited:?}");
     node.restart();
     std::fs::rename(&away, &path).unwrap();
     node.start_background_worker();
-    node.until("the second one is back", |node| node.registry.get("/dev/vgx/two").is_some());
+    node.until("the second volume is active again", |node| node.registry.get("/dev/vgx/two").is_some());
     assert_eq!(node.open("/dev/vgx/two").read(0, 512).unwrap()[..], [2; 512]);
     node.deactivate("vgx").unwrap();
     node.restart();

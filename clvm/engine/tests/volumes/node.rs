@@ -29,11 +29,11 @@ pub const MIB: u64 = 1 << 20;
 #[derive(Default)]
 pub struct MockVolumeHost {
     pub users: Mutex<Vec<(String, String)>>,
-    pub heard: Mutex<Vec<String>>,
+    pub events: Mutex<Vec<String>>,
     pub stacked: Mutex<Vec<ReplicatedDevice>>,
     pub configured_backing_disks: Mutex<Option<Result<Vec<String>, String>>>,
     /// The locks that this node holds. Another node holds every lock whose name contains `taken`.
-    pub rights: Mutex<BTreeSet<String>>,
+    pub locks: Mutex<BTreeSet<String>>,
     pub taken: Mutex<Option<String>>,
     /// Runs the next time that the node waits for the other nodes or for a lock.
     pub meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
@@ -43,8 +43,8 @@ pub struct MockVolumeHost {
 
 impl MockVolumeHost {
     /// Runs the `meanwhile` hook unless the timeout is zero, and returns whether it ran.
-    fn wait(&self, patience: Duration) -> bool {
-        let happens = self.meanwhile.lock().unwrap().take_if(|_| !patience.is_zero());
+    fn wait(&self, timeout: Duration) -> bool {
+        let happens = self.meanwhile.lock().unwrap().take_if(|_| !timeout.is_zero());
         happens.map(|happens| happens()).is_some()
     }
 }
@@ -63,25 +63,25 @@ impl VolumeHost for MockVolumeHost {
             .map_err(HostError::from)
     }
 
-    fn meet(&self, patience: Duration) -> Result<bool, JoinError> {
-        if self.wait(patience) {
+    fn meet(&self, timeout: Duration) -> Result<bool, JoinError> {
+        if self.wait(timeout) {
             return Ok(true);
         }
         self.absence.lock().unwrap().clone().map_or(Ok(false), Err)
     }
 
-    fn reserve(&self, name: &str, patience: Duration) -> Result<(), HostError> {
-        self.wait(patience);
+    fn reserve(&self, name: &str, timeout: Duration) -> Result<(), HostError> {
+        self.wait(timeout);
         let taken = self.taken.lock().unwrap().clone();
         if taken.as_ref().is_some_and(|part| name.contains(part)) {
             return Err("in use on node 2".into());
         }
-        self.rights.lock().unwrap().insert(name.to_owned());
+        self.locks.lock().unwrap().insert(name.to_owned());
         Ok(())
     }
 
     fn give_back(&self, name: &str) {
-        self.rights.lock().unwrap().remove(name);
+        self.locks.lock().unwrap().remove(name);
     }
 
     fn users(&self, name: &str) -> Vec<String> {
@@ -92,21 +92,21 @@ impl VolumeHost for MockVolumeHost {
     fn let_go(&self, _: &str) {}
 
     fn came(&self, name: &str) {
-        self.heard.lock().unwrap().push(format!("+{name}"));
+        self.events.lock().unwrap().push(format!("+{name}"));
     }
 
     fn went(&self, name: &str) {
-        self.heard.lock().unwrap().push(format!("-{name}"));
+        self.events.lock().unwrap().push(format!("-{name}"));
     }
 
     fn renamed(&self, old: &str, new: &str) {
-        self.heard.lock().unwrap().push(format!("{old} is {new}"));
+        self.events.lock().unwrap().push(format!("{old} is {new}"));
     }
 }
 
 pub struct TestNode {
-    pub folder: TestDir,
-    pub around: Arc<MockVolumeHost>,
+    pub test_dir: TestDir,
+    pub host: Arc<MockVolumeHost>,
     pub registry: Arc<Registry>,
     pub volumes: Arc<VolumeEngine>,
     pub disks: Vec<String>,
@@ -123,18 +123,18 @@ impl Drop for TestNode {
 impl TestNode {
     /// Creates a node with PVs of the given sizes in MiB.
     pub fn new(sizes: &[u64]) -> TestNode {
-        let (folder, mut random) = (TestDir::new(), SeededRandom::new(3));
+        let (test_dir, mut random) = (TestDir::new(), SeededRandom::new(3));
         let mut disks = Vec::new();
         for (number, mib) in sizes.iter().enumerate() {
-            let path = folder.put(&format!("disk{number}"), "");
+            let path = test_dir.put(&format!("disk{number}"), "");
             File::options().write(true).open(&path).unwrap().set_len(mib * MIB).unwrap();
             let device = clvm_store::open(&path).unwrap();
             clvm_store::pv::create(&*device, Uuid::random(&mut random), None, &PvLayout::default()).unwrap();
             disks.push(path.to_str().unwrap().to_owned());
         }
-        let (around, registry) = (Arc::<MockVolumeHost>::default(), Arc::<Registry>::default());
-        let volumes = start(&folder, &registry, &around);
-        TestNode { folder, around, registry, volumes, disks, maintenance_worker: None, random }
+        let (host, registry) = (Arc::<MockVolumeHost>::default(), Arc::<Registry>::default());
+        let volumes = start(&test_dir, &registry, &host);
+        TestNode { test_dir, host, registry, volumes, disks, maintenance_worker: None, random }
     }
 
     /// Starts the background worker.
@@ -151,7 +151,7 @@ impl TestNode {
     pub fn restart(&mut self) {
         self.end();
         self.registry = Arc::default();
-        self.volumes = start(&self.folder, &self.registry, &self.around);
+        self.volumes = start(&self.test_dir, &self.registry, &self.host);
         self.volumes.restore();
     }
 
@@ -189,8 +189,8 @@ impl TestNode {
         let pvs = looked.devices.iter().zip(&looked.found);
         let pvs: Vec<NewPv> =
             pvs.map(|(device, pv)| NewPv::of(&pv.as_ref().unwrap().label, device.name())).collect();
-        let mut occasion = ChangeContext::new(&mut self.random, 1_800_000_000, "node1");
-        let group = create_group(&CreateGroup::new(name), &pvs, &mut occasion).unwrap();
+        let mut context = ChangeContext::new(&mut self.random, 1_800_000_000, "node1");
+        let group = create_group(&CreateGroup::new(name), &pvs, &mut context).unwrap();
         self.commit(0, &group).unwrap();
         group
     }
@@ -202,8 +202,8 @@ impl TestNode {
         change: impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> ChangeResult,
     ) -> VolumeGroup {
         let group = self.group(name);
-        let mut occasion = ChangeContext::new(&mut self.random, 1_800_000_000, "node1");
-        let next = change(&group, &mut occasion).unwrap();
+        let mut context = ChangeContext::new(&mut self.random, 1_800_000_000, "node1");
+        let next = change(&group, &mut context).unwrap();
         self.commit(group.seqno, &next).unwrap();
         next
     }
@@ -226,7 +226,7 @@ impl TestNode {
     }
 
     pub fn open(&self, name: &str) -> BlockingDevice {
-        BlockingDevice::open(self.registry.get(name).unwrap_or_else(|| panic!("{name} is not there")))
+        BlockingDevice::open(self.registry.get(name).unwrap_or_else(|| panic!("{name} does not exist")))
             .unwrap()
     }
 
@@ -239,7 +239,7 @@ impl TestNode {
     }
 }
 
-fn start(folder: &TestDir, registry: &Arc<Registry>, around: &Arc<MockVolumeHost>) -> Arc<VolumeEngine> {
-    let around = Arc::clone(around) as Arc<dyn VolumeHost>;
-    Arc::new(VolumeEngine::new(folder.root().clone(), Arc::clone(registry), around))
+fn start(test_dir: &TestDir, registry: &Arc<Registry>, host: &Arc<MockVolumeHost>) -> Arc<VolumeEngine> {
+    let host = Arc::clone(host) as Arc<dyn VolumeHost>;
+    Arc::new(VolumeEngine::new(test_dir.root().clone(), Arc::clone(registry), host))
 }

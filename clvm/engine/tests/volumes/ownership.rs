@@ -23,11 +23,11 @@ fn with_volume(names: &[&str]) -> TestNode {
     let mut node = TestNode::new(&[40]);
     node.create("vgx");
     for name in names {
-        node.change("vgx", |group, occasion| {
+        node.change("vgx", |group, context| {
             create(
                 group,
                 &CreateLv { name: Some(name), ..CreateLv::linear(group, SizeSpec::Extents(1)) },
-                occasion,
+                context,
             )
         });
     }
@@ -41,8 +41,8 @@ pub fn write_elsewhere(node: &TestNode, next: &VolumeGroup) {
 }
 
 fn leave(node: &TestNode) -> Vec<String> {
-    let wish = DeactivateRequest { group: "vgx".into(), is_lost: true, ..DeactivateRequest::default() };
-    node.volumes.deactivate(&wish).unwrap()
+    let request = DeactivateRequest { group: "vgx".into(), is_lost: true, ..DeactivateRequest::default() };
+    node.volumes.deactivate(&request).unwrap()
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn writes_stop_after_another_host_takes_over_group() {
     let user = node.open("/dev/vgx/one");
     user.write(0, &[7; 4096], true).unwrap();
     write_elsewhere(&node, &owned(&node.group("vgx"), "web2"));
-    node.until("the takeover is seen", |node| !node.volumes.awaited().is_empty());
+    node.until("the takeover is detected", |node| !node.volumes.awaited().is_empty());
     assert!(user.write(0, &[8; 4096], true).is_err());
     assert!(node.volumes.list().is_empty() && node.registry.names().is_empty());
     assert!(node.volumes.awaited()[0].1.contains("its system ID is web2"), "{:?}", node.volumes.awaited());
@@ -87,11 +87,7 @@ fn volume_can_be_deactivated_after_its_pv_is_wiped() {
     node.activate("vgx", &["one"]).unwrap();
     clvm_store::pv::remove(&*disk).unwrap();
     node.restart();
-    assert!(
-        node.volumes.awaited()[0].1.contains("not on its disks any more"),
-        "{:?}",
-        node.volumes.awaited()
-    );
+    assert!(node.volumes.awaited()[0].1.contains("no longer on its disks"), "{:?}", node.volumes.awaited());
     assert_eq!(leave(&node), ["/dev/vgx/one"]);
     assert!(node.volumes.awaited().is_empty());
 }
@@ -112,13 +108,13 @@ fn volume_in_use_by_another_node_on_shared_disk_is_refused() {
             ..ActivateRequest::default()
         })
     };
-    let right = |lv: usize| group.lvs[lv].uuid.to_string().replace('-', "");
-    *node.around.taken.lock().unwrap() = Some(right(1));
+    let lock_name = |lv: usize| group.lvs[lv].uuid.to_string().replace('-', "");
+    *node.host.taken.lock().unwrap() = Some(lock_name(1));
     activate("one").unwrap();
     let refused = activate("two").unwrap_err();
     assert!(refused.is_busy && refused.words == "Logical volume vgx/two is in use on node 2", "{refused}");
-    let rights = || node.around.rights.lock().unwrap().iter().cloned().collect::<Vec<_>>();
-    assert!(rights().len() == 1 && rights()[0].starts_with(&right(0)), "{:?}", rights());
+    let locks = || node.host.locks.lock().unwrap().iter().cloned().collect::<Vec<_>>();
+    assert!(locks().len() == 1 && locks()[0].starts_with(&lock_name(0)), "{:?}", locks());
     let gone = remove::remove(&group, "two").unwrap();
     let commit = || {
         let (group, from, text) =
@@ -126,12 +122,12 @@ fn volume_in_use_by_another_node_on_shared_disk_is_refused() {
         node.volumes.commit(&CommitRequest { group, from, text, devices: devices.clone().into() })
     };
     assert!(commit().unwrap_err().words.contains("in use on node 2"));
-    assert_eq!(node.group("vgx").seqno, group.seqno, "nothing was written");
-    *node.around.taken.lock().unwrap() = None;
+    assert_eq!(node.group("vgx").seqno, group.seqno, "the refused change was written");
+    *node.host.taken.lock().unwrap() = None;
     commit().unwrap();
-    assert_eq!(rights().len(), 1, "only what is in use needs one");
+    assert_eq!(locks().len(), 1, "only an active volume needs a lock");
     node.deactivate("vgx").unwrap();
-    assert!(rights().is_empty());
+    assert!(locks().is_empty());
 }
 
 #[test]
@@ -151,25 +147,25 @@ fn concurrent_changes_on_shared_disk_lose_no_update() {
     // The other node gets the lock first.
     let (looked, text, uuid, from) = (node.look(), tagged(&group, "there"), group.uuid, group.seqno);
     let writes = move || drop(commit(&looked, &MetadataChange { uuid, from, text: &text }).unwrap());
-    *node.around.meanwhile.lock().unwrap() = Some(Box::new(writes));
+    *node.host.meanwhile.lock().unwrap() = Some(Box::new(writes));
     assert!(change(&group).unwrap_err().words.ends_with("read it again"));
     assert_eq!(node.group("vgx").tags, ["there"]);
-    *node.around.taken.lock().unwrap() = Some(uuid.to_string());
+    *node.host.taken.lock().unwrap() = Some(uuid.to_string());
     assert_eq!(change(&node.group("vgx")).unwrap_err().words, "VG vgx is in use on node 2");
-    *node.around.taken.lock().unwrap() = None;
+    *node.host.taken.lock().unwrap() = None;
     change(&node.group("vgx")).unwrap();
     assert_eq!(node.group("vgx").tags.len(), 2);
-    assert!(node.around.rights.lock().unwrap().is_empty());
+    assert!(node.host.locks.lock().unwrap().is_empty());
 }
 
 #[test]
 fn thin_pool_autoextends_before_it_is_full() {
     let mut node = TestNode::new(&[32, 100]);
     let policy = "activation { thin_pool_autoextend_threshold=70 thin_pool_autoextend_percent=50 }\n";
-    node.folder.put("/etc/lvm/lvm.conf", policy);
+    node.test_dir.put("/etc/lvm/lvm.conf", policy);
     node.create("vgx");
-    node.change("vgx", |group, occasion| {
-        let wish = CreatePool {
+    node.change("vgx", |group, context| {
+        let request = CreatePool {
             name: Some("pool"),
             size: SizeSpec::Extents(4),
             metadata_size: None,
@@ -178,11 +174,11 @@ fn thin_pool_autoextends_before_it_is_full() {
             zero_new_blocks: true,
             choice: PvSelection::all(group).only(&[0]),
         };
-        create_pool(group, &wish, occasion)
+        create_pool(group, &request, context)
     });
-    node.change("vgx", |group, occasion| {
+    node.change("vgx", |group, context| {
         let content = ThinSource::New(SizeSpec::Extents(20));
-        create_thin(group, &CreateThin { name: Some("thin"), pool: "pool", content }, occasion)
+        create_thin(group, &CreateThin { name: Some("thin"), pool: "pool", content }, context)
     });
     node.activate("vgx", &["thin"]).unwrap();
     node.start_background_worker();
@@ -190,13 +186,15 @@ fn thin_pool_autoextends_before_it_is_full() {
     (0..14).for_each(|mib| user.write(mib * MIB, &vec![7; MIB as usize], false).unwrap());
     let extents = |node: &TestNode| node.group("vgx").lv("pool").unwrap().extents();
     node.until("the pool has grown", |node| extents(node) == 6);
-    assert!(node.active("pool").autoextend_summary.unwrap().contains("grows by 50% when it is 70% full"));
+    assert!(
+        node.active("pool").autoextend_summary.unwrap().contains("autoextends by 50% when it is 70% full")
+    );
     // The worker's metadata reaches one disk before the other. This activation waits until the worker's change has finished.
     node.activate("vgx", &["thin"]).unwrap();
     write_elsewhere(&node, &tag_group(&node.group("vgx"), &["elsewhere"], &[]).unwrap());
     // A write that exceeds the pool's capacity waits until the pool has grown.
     (14..40).for_each(|mib| user.write(mib * MIB, &vec![7; MIB as usize], false).unwrap());
-    node.until("it has grown again", |node| extents(node) >= 13);
+    node.until("the pool has grown again", |node| extents(node) >= 13);
     // The pool grew onto a disk that was not open before.
     assert_eq!(user.read(39 * MIB, 512).unwrap()[..], [7; 512]);
     drop(user);

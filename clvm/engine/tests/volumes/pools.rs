@@ -23,7 +23,7 @@ const ROUNDS: u64 = 12;
 fn node_with_thin_volume() -> TestNode {
     let mut node = TestNode::new(&[200]);
     node.create("vgx");
-    node.change("vgx", |group, occasion| {
+    node.change("vgx", |group, context| {
         let request = CreatePool {
             name: Some("pool"),
             size: SizeSpec::Extents(POOL_EXTENTS),
@@ -33,11 +33,11 @@ fn node_with_thin_volume() -> TestNode {
             zero_new_blocks: false,
             choice: PvSelection::all(group),
         };
-        create_pool(group, &request, occasion)
+        create_pool(group, &request, context)
     });
-    node.change("vgx", |group, occasion| {
+    node.change("vgx", |group, context| {
         let content = ThinSource::New(SizeSpec::Extents(POOL_EXTENTS));
-        create_thin(group, &CreateThin { name: Some("thin"), pool: "pool", content }, occasion)
+        create_thin(group, &CreateThin { name: Some("thin"), pool: "pool", content }, context)
     });
     node.activate("vgx", &["thin"]).unwrap();
     node
@@ -79,14 +79,8 @@ fn change_during_first_writes(mut change: impl FnMut(&mut TestNode)) {
     }
 }
 
-fn extend_pool(group: &VolumeGroup, occasion: &mut ChangeContext<'_>) -> ChangeResult {
-    autoextend::grow(
-        group,
-        "pool",
-        group.lv("pool").unwrap().extents() + 1,
-        PvSelection::all(group),
-        occasion,
-    )
+fn extend_pool(group: &VolumeGroup, context: &mut ChangeContext<'_>) -> ChangeResult {
+    autoextend::grow(group, "pool", group.lv("pool").unwrap().extents() + 1, PvSelection::all(group), context)
 }
 
 #[test]

@@ -24,18 +24,18 @@ fn raid(group: &VolumeGroup) -> CreateLv<'static> {
 fn raid_survives_pv_loss_and_resyncs_on_return() {
     let mut node = TestNode::new(&[24, 24]);
     node.create("vgx");
-    node.change("vgx", |group, occasion| create(group, &raid(group), occasion));
+    node.change("vgx", |group, context| create(group, &raid(group), context));
     node.activate("vgx", &["r1"]).unwrap();
     node.start_background_worker();
     let writer = BackgroundWriter::start(&node, "/dev/vgx/r1");
-    node.until("the images are the same", |node| node.active("r1").sync == Some(10_000));
+    node.until("the images are in sync", |node| node.active("r1").sync == Some(10_000));
     // Extend the volume while it is in use.
-    node.change("vgx", |group, occasion| {
+    node.change("vgx", |group, context| {
         let (size, choice) = (SizeSpec::Extents(1), PvSelection::all(group));
-        let wish = ExtendLv { name: "r1", size, is_added: true, stripes: None, choice, allocation: None };
-        extend(group, &wish, occasion)
+        let request = ExtendLv { name: "r1", size, is_added: true, stripes: None, choice, allocation: None };
+        extend(group, &request, context)
     });
-    node.until("the new extents are the same", |node| node.active("r1").sync == Some(10_000));
+    node.until("the new extents are in sync", |node| node.active("r1").sync == Some(10_000));
     let round = writer.end();
     is_full_of(&node, "/dev/vgx/r1", 8 * MIB, round);
     let (path, away) = (node.disks[0].clone(), format!("{}.away", node.disks[0]));
@@ -61,19 +61,19 @@ fn raid_survives_pv_loss_and_resyncs_on_return() {
 fn linear_volume_converts_to_raid1_online() {
     let mut node = TestNode::new(&[24, 24]);
     node.create("vgx");
-    node.change("vgx", |group, occasion| {
+    node.change("vgx", |group, context| {
         create(
             group,
             &CreateLv { name: Some("lin"), ..CreateLv::linear(group, SizeSpec::Extents(2)) },
-            occasion,
+            context,
         )
     });
     node.activate("vgx", &["lin"]).unwrap();
     node.start_background_worker();
     let writer = BackgroundWriter::start(&node, "/dev/vgx/lin");
-    node.change("vgx", |group, occasion| add_image(group, "lin", &PvSelection::all(group), occasion));
+    node.change("vgx", |group, context| add_image(group, "lin", &PvSelection::all(group), context));
     let is_new = |lv: &clvm_metadata::LogicalVolume| lv.flags.has(&clvm_metadata::vg::Flags::REBUILD);
-    node.until("the new image has all", |node| !node.group("vgx").lvs.iter().any(is_new));
+    node.until("the new image is in sync", |node| !node.group("vgx").lvs.iter().any(is_new));
     let round = writer.end();
     node.deactivate("vgx").unwrap();
     std::fs::remove_file(&node.disks[0]).unwrap();
@@ -86,18 +86,18 @@ fn snapshot_preserves_point_in_time_and_merges_into_origin() {
     // The second PV stays unused.
     let mut node = TestNode::new(&[48, 8]);
     node.create("vgx");
-    node.change("vgx", |group, occasion| {
+    node.change("vgx", |group, context| {
         create(
             group,
             &CreateLv { name: Some("lin"), ..CreateLv::linear(group, SizeSpec::Extents(2)) },
-            occasion,
+            context,
         )
     });
     node.activate("vgx", &["lin"]).unwrap();
     node.open("/dev/vgx/lin").write(0, &[1; 8192], true).unwrap();
-    node.change("vgx", |group, occasion| {
+    node.change("vgx", |group, context| {
         let (size, choice) = (SizeSpec::Extents(3), PvSelection::all(group));
-        let wish = CreateSnapshot {
+        let request = CreateSnapshot {
             name: Some("snap"),
             origin: "lin",
             size,
@@ -105,7 +105,7 @@ fn snapshot_preserves_point_in_time_and_merges_into_origin() {
             choice,
             is_read_only: false,
         };
-        create_snapshot(group, &wish, occasion)
+        create_snapshot(group, &request, context)
     });
     node.activate("vgx", &["snap"]).unwrap();
     node.open("/dev/vgx/lin").write(0, &[2; 4096], true).unwrap();
@@ -135,18 +135,19 @@ fn snapshot_preserves_point_in_time_and_merges_into_origin() {
 fn snapshot_cannot_be_reduced_below_used_size() {
     let mut node = TestNode::new(&[64]);
     node.create("vgx");
-    node.change("vgx", |group, occasion| {
+    node.change("vgx", |group, context| {
         create(
             group,
             &CreateLv { name: Some("lin"), ..CreateLv::linear(group, SizeSpec::Extents(4)) },
-            occasion,
+            context,
         )
     });
-    node.change("vgx", |group, occasion| {
+    node.change("vgx", |group, context| {
         let choice = PvSelection::all(group);
         let (size, name) = (SizeSpec::Extents(4), Some("snap"));
-        let wish = CreateSnapshot { name, origin: "lin", size, chunk_size: 8, choice, is_read_only: false };
-        create_snapshot(group, &wish, occasion)
+        let request =
+            CreateSnapshot { name, origin: "lin", size, chunk_size: 8, choice, is_read_only: false };
+        create_snapshot(group, &request, context)
     });
     node.activate("vgx", &["lin", "snap"]).unwrap();
     let user = node.open("/dev/vgx/lin");
@@ -157,8 +158,11 @@ fn snapshot_cannot_be_reduced_below_used_size() {
     let group = node.group("vgx");
     let less = clvm_volume::resize::reduce(&group, "snap", 1, Some(0)).unwrap();
     let refused = node.commit(group.seqno, &less).unwrap_err();
-    assert!(refused.words.contains(&format!("snapshot snap holds {held} bytes")), "{refused}");
-    assert_eq!(node.group("vgx").seqno, group.seqno, "nothing was written");
+    assert!(
+        refused.words.contains(&format!("cannot reduce snapshot snap: it holds {held} bytes")),
+        "{refused}"
+    );
+    assert_eq!(node.group("vgx").seqno, group.seqno, "the refused change was written");
     node.change("vgx", |group, _| clvm_volume::resize::reduce(group, "snap", 2, Some(held.div_ceil(512))));
     assert_eq!(node.open("/dev/vgx/snap").read(5 * MIB, 512).unwrap()[..], [0; 512]);
 }
@@ -167,28 +171,28 @@ fn snapshot_cannot_be_reduced_below_used_size() {
 fn thin_volumes_allocate_on_write_and_support_snapshots() {
     let mut node = TestNode::new(&[80]);
     node.create("vgx");
-    node.change("vgx", |group, occasion| {
+    node.change("vgx", |group, context| {
         let (size, choice) = (SizeSpec::Extents(12), PvSelection::all(group));
         let (discards, metadata_size) = (Discards::Passdown, None);
         let (chunk_size, zero_new_blocks) = (128, true);
         let name = Some("pool");
-        let wish = CreatePool { name, size, metadata_size, chunk_size, discards, zero_new_blocks, choice };
-        create_pool(group, &wish, occasion)
+        let request = CreatePool { name, size, metadata_size, chunk_size, discards, zero_new_blocks, choice };
+        create_pool(group, &request, context)
     });
     let thin = |name, content| CreateThin { name: Some(name), pool: "pool", content };
-    node.change("vgx", |group, occasion| {
-        create_thin(group, &thin("one", ThinSource::New(SizeSpec::Extents(4))), occasion)
+    node.change("vgx", |group, context| {
+        create_thin(group, &thin("one", ThinSource::New(SizeSpec::Extents(4))), context)
     });
     node.activate("vgx", &["one"]).unwrap();
     node.start_background_worker();
     assert_eq!(node.registry.get("/dev/vgx/one").unwrap().geometry().size_bytes, 16 * MIB);
     node.open("/dev/vgx/one").write(10 * MIB, &vec![1; 65536], true).unwrap();
-    node.until("the group knows what the pool did", |node| {
+    node.until("the pool's messages are removed from the metadata", |node| {
         clvm_volume::thin::told(&node.group("vgx"), "pool").unwrap().lvs == node.group("vgx").lvs
     });
     let writer = BackgroundWriter::start(&node, "/dev/vgx/one");
-    node.change("vgx", |group, occasion| {
-        create_thin(group, &thin("two", ThinSource::Snapshot("one")), occasion)
+    node.change("vgx", |group, context| {
+        create_thin(group, &thin("two", ThinSource::Snapshot("one")), context)
     });
     node.activate("vgx", &["two"]).unwrap();
     let then = node.open("/dev/vgx/two").read(10 * MIB, 65536).unwrap().to_vec();

@@ -57,7 +57,7 @@ impl TestClient {
     pub fn run(&self, request: Request) -> Request {
         let number = self.submit(request);
         self.turn();
-        self.done(number).expect("it is done")
+        self.done(number).expect("the request has completed")
     }
 
     pub fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, IoError> {

@@ -39,22 +39,22 @@ fn image() -> MirrorImage {
     MirrorImage { data: device(8 << 20), metadata: device(512 << 10), is_new: false }
 }
 
-fn said(image: &MirrorImage) -> Vec<u8> {
+fn read_log(image: &MirrorImage) -> Vec<u8> {
     TestClient::of(&image.metadata).read(0, 65536).unwrap()
 }
 
-fn begin(images: &[MirrorImage], there: &[usize]) -> Result<MirrorDevice, RaidError> {
-    let is_there = |number: &usize| there.contains(number);
-    let given = images.iter().enumerate().map(|(n, image)| is_there(&n).then(|| image.clone()));
-    let said: Vec<_> = images.iter().map(|image| Some(said(image))).collect();
-    MirrorDevice::raid1(given.collect(), &said, RAID_PARAMETERS)
+fn begin(images: &[MirrorImage], present: &[usize]) -> Result<MirrorDevice, RaidError> {
+    let is_present = |number: &usize| present.contains(number);
+    let given = images.iter().enumerate().map(|(n, image)| is_present(&n).then(|| image.clone()));
+    let logs: Vec<_> = images.iter().map(|image| Some(read_log(image))).collect();
+    MirrorDevice::raid1(given.collect(), &logs, RAID_PARAMETERS)
 }
 
 /// Writes to one region of the active array. If `is_end` is set, shuts the array down cleanly afterwards.
-fn record_user_io(copies: &MirrorDevice, offset: u64, is_end: bool) {
-    let is_marked = copies.progress().stale == copies.progress().regions;
+fn record_user_io(mirror: &MirrorDevice, offset: u64, is_end: bool) {
+    let is_marked = mirror.progress().stale == mirror.progress().regions;
     let context = ChannelContext::in_memory_only();
-    let resync_worker = copies.keep(&context, || Mono::ZERO).unwrap();
+    let resync_worker = mirror.keep(&context, || Mono::ZERO).unwrap();
     let turn = || {
         for _ in 0..10 {
             context.calls.answer();
@@ -62,7 +62,7 @@ fn record_user_io(copies: &MirrorDevice, offset: u64, is_end: bool) {
         }
     };
     turn();
-    let user = TestClient::of(&(Arc::new(copies.clone()) as Arc<dyn BlockDevice>));
+    let user = TestClient::of(&(Arc::new(mirror.clone()) as Arc<dyn BlockDevice>));
     let number = user.submit(block::Request::write(offset, super::client::bufs(&[7; 512], &[]), false));
     user.turn();
     let early = user.done(number);
@@ -85,16 +85,16 @@ fn superblock_and_bitmap_match_kernel_format() {
     let images = [image(), image()];
     record_user_io(&begin(&images, &[0, 1]).unwrap(), 65536 * 9, false);
     for (number, image) in images.iter().enumerate() {
-        let said = said(image);
-        assert_eq!(said[..512], superblock(number as u8, 2, 0, false));
-        assert_eq!(said[4096..][..264], bitmap(2, 2, 1 << 9));
+        let log = read_log(image);
+        assert_eq!(log[..512], superblock(number as u8, 2, 0, false));
+        assert_eq!(log[4096..][..264], bitmap(2, 2, 1 << 9));
     }
     // After an unclean shutdown, the marked region is resynced. The array is then clean.
-    let copies = begin(&images, &[0, 1]).unwrap();
-    assert_eq!((copies.progress().stale, copies.progress().regions), (1, 128));
-    record_user_io(&copies, 0, true);
-    assert!(copies.progress().is_done());
-    let clean = said(&images[1]);
+    let mirror = begin(&images, &[0, 1]).unwrap();
+    assert_eq!((mirror.progress().stale, mirror.progress().regions), (1, 128));
+    record_user_io(&mirror, 0, true);
+    assert!(mirror.progress().is_done());
+    let clean = read_log(&images[1]);
     assert_eq!(clean[..512], superblock(1, clean[16], 0, true));
     assert_eq!(clean[4096..][..264], bitmap(clean[16], clean[16], 0));
 }
@@ -106,14 +106,14 @@ fn returning_image_resyncs_only_stale_regions() {
     let degraded = begin(&images, &[1]).unwrap();
     assert_eq!(degraded.progress().images, [ImageState::Missing, ImageState::InSync]);
     record_user_io(&degraded, 65536 * 3, true);
-    let left = said(&images[1]);
+    let left = read_log(&images[1]);
     assert_eq!(left[..512], superblock(1, left[16], 1, false));
-    assert_eq!(left[4096 + 256], 1 << 3, "the mark stays");
-    let copies = begin(&images, &[0, 1]).unwrap();
-    assert_eq!(copies.progress().images, [ImageState::Recovering, ImageState::InSync]);
-    assert_eq!(copies.progress().stale, 1);
-    record_user_io(&copies, 0, true);
-    assert!(copies.progress().is_done());
+    assert_eq!(left[4096 + 256], 1 << 3, "the region must stay marked");
+    let mirror = begin(&images, &[0, 1]).unwrap();
+    assert_eq!(mirror.progress().images, [ImageState::Recovering, ImageState::InSync]);
+    assert_eq!(mirror.progress().stale, 1);
+    record_user_io(&mirror, 0, true);
+    assert!(mirror.progress().is_done());
     assert_eq!(TestClient::of(&images[0].data).read(65536 * 3, 512).unwrap(), [7; 512]);
 }
 
@@ -122,12 +122,12 @@ fn new_image_is_synced_from_existing_image() {
     let (old, new) = (image(), MirrorImage { is_new: true, ..image() });
     TestClient::of(&old.data).write(65536 * 5, &[9; 512]).unwrap();
     let images = [new, old];
-    let said = [Some(vec![0; 65536]), Some(vec![0; 65536])];
-    let about = RaidParameters { is_synced: false, ..RAID_PARAMETERS };
-    let copies = MirrorDevice::raid1(images.clone().map(Some).into(), &said, about).unwrap();
-    assert_eq!(copies.progress().images, [ImageState::Recovering, ImageState::InSync]);
-    record_user_io(&copies, 0, false);
-    assert!(copies.progress().is_done());
+    let logs = [Some(vec![0; 65536]), Some(vec![0; 65536])];
+    let parameters = RaidParameters { is_synced: false, ..RAID_PARAMETERS };
+    let mirror = MirrorDevice::raid1(images.clone().map(Some).into(), &logs, parameters).unwrap();
+    assert_eq!(mirror.progress().images, [ImageState::Recovering, ImageState::InSync]);
+    record_user_io(&mirror, 0, false);
+    assert!(mirror.progress().is_done());
     assert_eq!(TestClient::of(&images[0].data).read(65536 * 5, 512).unwrap(), [9; 512]);
     // The image's own superblock now says that it is in sync, which overrides the group's metadata.
     assert_eq!(begin(&images, &[0, 1]).unwrap().progress().images, [ImageState::InSync; 2]);
@@ -138,21 +138,21 @@ fn invalid_raid_metadata_is_rejected() {
     let images = [image(), image()];
     assert_eq!(begin(&images, &[]).map(drop), Err(RaidError::Outdated));
     record_user_io(&begin(&images, &[0]).unwrap(), 0, true);
-    let mut other = said(&images[0]);
+    let mut other = read_log(&images[0]);
     // The image's own superblock marks it as failed.
     other[24] = 1;
-    let one = |said| {
-        MirrorDevice::raid1(vec![Some(images[0].clone())], &[Some(said)], RAID_PARAMETERS)
+    let one = |log| {
+        MirrorDevice::raid1(vec![Some(images[0].clone())], &[Some(log)], RAID_PARAMETERS)
             .map(|c| c.progress().stale)
     };
     assert_eq!(one(other.clone()), Err(RaidError::Outdated));
     (other[24], other[84]) = (0, 1);
     assert_eq!(one(other.clone()), Err(RaidError::Reshaping));
     (other[84], other[4096]) = (0, 0);
-    assert_eq!(one(other), Ok(128), "a bitmap that cannot be believed");
+    assert_eq!(one(other), Ok(128), "an invalid bitmap makes all regions stale");
     let regions = |region_bytes| {
-        let about = RaidParameters { region_bytes, ..RAID_PARAMETERS };
-        MirrorDevice::raid1(vec![Some(images[0].clone())], &[Some(vec![0; 8192])], about).map(drop)
+        let parameters = RaidParameters { region_bytes, ..RAID_PARAMETERS };
+        MirrorDevice::raid1(vec![Some(images[0].clone())], &[Some(vec![0; 8192])], parameters).map(drop)
     };
     assert_eq!(regions(1000), Err(RaidError::Regions(1000)));
     assert_eq!(regions(0), Err(RaidError::Regions(0)));

@@ -34,7 +34,7 @@ enum PendingIo {
 }
 
 struct RaidSimulation {
-    dice: SeededRandom,
+    random: SeededRandom,
     now: Mono,
     disks: Vec<Arc<SimDisk>>,
     oracle: Oracle,
@@ -70,17 +70,17 @@ fn moving(disks: &[Arc<SimDisk>], _: &[usize]) -> Result<MirrorDevice, RaidError
     MirrorDevice::moving(image(&disks[0]).data, image(&disks[1]).data, REGION)
 }
 
-/// Assembles a raid1 from `disks`, without those listed in `away`.
-fn raid(disks: &[Arc<SimDisk>], away: &[usize]) -> Result<MirrorDevice, RaidError> {
-    let about = RaidParameters { size_bytes: BLOCKS * BLOCK, region_bytes: REGION, is_synced: false };
-    let there = |n: usize| !away.contains(&n);
-    let images = disks.iter().enumerate().map(|(n, disk)| there(n).then(|| image(disk))).collect();
-    let said = disks.iter().enumerate().map(|(n, disk)| {
-        let mut said = vec![0; METADATA as usize];
-        disk.fault.visible(0, &mut said);
-        there(n).then_some(said)
+/// Assembles a raid1 from `disks`, without those listed in `missing`.
+fn raid(disks: &[Arc<SimDisk>], missing: &[usize]) -> Result<MirrorDevice, RaidError> {
+    let parameters = RaidParameters { size_bytes: BLOCKS * BLOCK, region_bytes: REGION, is_synced: false };
+    let present = |n: usize| !missing.contains(&n);
+    let images = disks.iter().enumerate().map(|(n, disk)| present(n).then(|| image(disk))).collect();
+    let logs = disks.iter().enumerate().map(|(n, disk)| {
+        let mut logs = vec![0; METADATA as usize];
+        disk.fault.visible(0, &mut logs);
+        present(n).then_some(logs)
     });
-    MirrorDevice::raid1(images, &said.collect::<Vec<_>>(), about)
+    MirrorDevice::raid1(images, &logs.collect::<Vec<_>>(), parameters)
 }
 
 thread_local! {
@@ -94,21 +94,21 @@ fn clock() -> Mono {
 
 impl RaidSimulation {
     fn new(seed: u64, make: MirrorFactory) -> RaidSimulation {
-        let mut dice = SeededRandom::new(seed);
+        let mut random = SeededRandom::new(seed);
         let disk = |n| SimDisk::new(FaultDevice::new(FaultConfig::harsh(1 << 20, 512, seed * 8 + n)));
-        let disks: Vec<Arc<SimDisk>> = (0..2 + dice.below(2)).map(disk).collect();
-        let copies = make(&disks, &[]).unwrap();
+        let disks: Vec<Arc<SimDisk>> = (0..2 + random.below(2)).map(disk).collect();
+        let mirror = make(&disks, &[]).unwrap();
         let context = ChannelContext::in_memory_only();
-        let resync_worker = copies.keep(&context, clock).unwrap();
-        let device = Arc::new(copies.clone()) as Arc<dyn BlockDevice>;
+        let resync_worker = mirror.keep(&context, clock).unwrap();
+        let device = Arc::new(mirror.clone()) as Arc<dyn BlockDevice>;
         let users = (0..2).map(|_| TestClient::of(&device)).collect();
         let (oracle, writes_in_flight) = (Oracle::new(BLOCK as usize), Vec::new());
         RaidSimulation {
-            dice,
+            random,
             now: Mono::ZERO,
             disks,
             oracle,
-            copies,
+            copies: mirror,
             users,
             writes_in_flight,
             context,
@@ -118,7 +118,7 @@ impl RaidSimulation {
     }
 
     fn turn(&mut self) {
-        self.now = self.now + Duration::from_micros(self.dice.below(3000));
+        self.now = self.now + Duration::from_micros(self.random.below(3000));
         NOW.set(self.now);
         if self.resync_worker.due().is_some_and(|due| due <= self.now) {
             self.resync_worker.turn();
@@ -130,10 +130,10 @@ impl RaidSimulation {
         self.context.completions.run();
         self.users.iter().for_each(TestClient::turn);
         let (users, oracle) = (&self.users, &mut self.oracle);
-        self.writes_in_flight.retain(|(user, number, asked)| {
+        self.writes_in_flight.retain(|(user, number, pending)| {
             let Some(done) = users[*user].done(*number) else { return true };
             let is_good = done.result.is_ok();
-            match asked {
+            match pending {
                 PendingIo::Write(token) => oracle.write_done(*token, is_good),
                 PendingIo::Zero(token) => oracle.write_done(*token, is_good),
                 PendingIo::Flush(token) => oracle.flush_done(*token, is_good),
@@ -145,17 +145,17 @@ impl RaidSimulation {
     }
 
     fn request(&mut self) {
-        let from = self.dice.below(BLOCKS);
-        let to = (from + 1 + self.dice.below(24)).min(BLOCKS);
+        let from = self.random.below(BLOCKS);
+        let to = (from + 1 + self.random.below(24)).min(BLOCKS);
         let (offset, len) = (from * BLOCK, (to - from) * BLOCK);
-        let (request, asked) = match self.dice.below(10) {
+        let (request, pending) = match self.random.below(10) {
             0 => (Request::flush(), PendingIo::Flush(self.oracle.flush())),
             1 => {
                 let zeroes = Request::new(Op::WriteZeroes { unmap: true }, offset, len);
                 (zeroes, PendingIo::Zero(self.oracle.zero(from..to)))
             }
             2..=5 => {
-                let fua = self.dice.one_in(4);
+                let fua = self.random.one_in(4);
                 let (token, data) = self.oracle.write(from..to, fua);
                 (Request::write(offset, bufs(&data, &[]), fua), PendingIo::Write(token))
             }
@@ -164,9 +164,9 @@ impl RaidSimulation {
                 PendingIo::Read(self.oracle.read(from..to)),
             ),
         };
-        let user = self.dice.below(2) as usize;
+        let user = self.random.below(2) as usize;
         let number = self.users[user].submit(request);
-        self.writes_in_flight.push((user, number, asked));
+        self.writes_in_flight.push((user, number, pending));
     }
 
     fn settle(&mut self) {
@@ -176,7 +176,7 @@ impl RaidSimulation {
             turns += 1;
             assert!(
                 turns < 100_000,
-                "{} requests wait for ever; {:?}",
+                "{} requests wait forever; {:?}",
                 self.writes_in_flight.len(),
                 self.copies.progress()
             );
@@ -208,8 +208,8 @@ impl RaidSimulation {
         }
     }
 
-    /// Cuts the power, and reassembles the array without the disks listed in `away`.
-    fn crash(&mut self, away: &[usize]) {
+    /// Cuts the power, and reassembles the array without the disks listed in `missing`.
+    fn crash(&mut self, missing: &[usize]) {
         for disk in &self.disks {
             disk.fault.crash(InFlightPolicy::Die);
         }
@@ -219,7 +219,7 @@ impl RaidSimulation {
         let contexts: Vec<ChannelContext> = contexts.collect();
         self.users.clear();
         self.writes_in_flight.clear();
-        self.copies = (self.make)(&self.disks, away).unwrap();
+        self.copies = (self.make)(&self.disks, missing).unwrap();
         let device = Arc::new(self.copies.clone()) as Arc<dyn BlockDevice>;
         self.context = ChannelContext::in_memory_only();
         self.resync_worker = self.copies.keep(&self.context, clock).unwrap();
@@ -232,9 +232,9 @@ impl RaidSimulation {
 
     /// Makes a random disk fail its writes, its flushes or all requests, and returns its index.
     fn fail(&mut self) -> usize {
-        let disk = self.dice.below(self.disks.len() as u64) as usize;
-        let kind = *[IoErrorKind::Medium, IoErrorKind::Gone].get(self.dice.below(2) as usize).unwrap();
-        let on = self.dice.pick(&[FaultScope::Writes, FaultScope::Flushes, FaultScope::All]);
+        let disk = self.random.below(self.disks.len() as u64) as usize;
+        let kind = *[IoErrorKind::Medium, IoErrorKind::Gone].get(self.random.below(2) as usize).unwrap();
+        let on = self.random.pick(&[FaultScope::Writes, FaultScope::Flushes, FaultScope::All]);
         self.disks[disk].fault.inject(Fault::everywhere(on, FaultEffect::Fail(kind)));
         disk
     }
@@ -246,19 +246,19 @@ fn raid_preserves_durable_writes_across_failures_and_crashes() {
         let mut world = RaidSimulation::new(seed, raid);
         let mut failed: Option<usize> = None;
         for _ in 0..400 {
-            match world.dice.below(200) {
+            match world.random.below(200) {
                 0 if failed.is_none() => failed = Some(world.fail()),
                 1 => {
                     // After the crash, the failed disk is either missing or works normally again.
                     let progress = world.copies.progress();
                     let is_noted = progress.is_noted && progress.images.contains(&ImageState::Failed);
-                    let away = failed.filter(|_| is_noted && world.dice.one_in(2));
+                    let missing = failed.filter(|_| is_noted && world.random.one_in(2));
                     if let Some(disk) = failed {
                         world.disks[disk].fault.clear_all();
                     }
-                    world.crash(away.as_slice());
+                    world.crash(missing.as_slice());
                     failed = None;
-                    if away.is_some() {
+                    if missing.is_some() {
                         world.settle();
                         (0..20).for_each(|_| world.request());
                         world.settle();
@@ -300,8 +300,8 @@ fn same(world: &RaidSimulation) {
 fn move_keeps_source_and_destination_consistent() {
     each_seed(150, |seed| {
         let mut world = RaidSimulation::new(seed, moving);
-        for _ in 0..world.dice.below(600) {
-            match world.dice.below(200) {
+        for _ in 0..world.random.below(600) {
+            match world.random.below(200) {
                 0 => world.crash(&[]),
                 1..=100 => world.request(),
                 _ => world.turn(),

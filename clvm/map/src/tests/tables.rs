@@ -41,25 +41,25 @@ impl Disks {
         }
     }
 
-    fn place(&mut self, dice: &mut SeededRandom, bytes: u64) -> DeviceOffset {
-        let disk = dice.below(self.disks.len() as u64) as usize;
-        let offset = self.used[disk] + dice.below(4) * BLOCK;
+    fn place(&mut self, random: &mut SeededRandom, bytes: u64) -> DeviceOffset {
+        let disk = random.below(self.disks.len() as u64) as usize;
+        let offset = self.used[disk] + random.below(4) * BLOCK;
         self.used[disk] = offset + bytes;
         DeviceOffset { device: Arc::clone(&self.disks[disk]) as Arc<dyn BlockDevice>, offset }
     }
 
     /// Builds a random table of `bytes` bytes on unallocated space.
-    fn table(&mut self, dice: &mut SeededRandom, mut bytes: u64) -> MappingTable {
+    fn table(&mut self, random: &mut SeededRandom, mut bytes: u64) -> MappingTable {
         let mut parts = Vec::new();
         while bytes > 0 {
-            let stripes = 1 + dice.below(3);
-            let chunk = BLOCK << dice.below(5);
-            let whole = (1 + dice.below(40)) * chunk * stripes;
+            let stripes = 1 + random.below(3);
+            let chunk = BLOCK << random.below(5);
+            let whole = (1 + random.below(40)) * chunk * stripes;
             let (bytes_here, kind) = if stripes == 1 || whole > bytes {
-                let here = ((1 + dice.below(100)) * BLOCK).min(bytes);
-                (here, SegmentTarget::Linear(self.place(dice, here)))
+                let here = ((1 + random.below(100)) * BLOCK).min(bytes);
+                (here, SegmentTarget::Linear(self.place(random, here)))
             } else {
-                let stripes = (0..stripes).map(|_| self.place(dice, whole / stripes)).collect();
+                let stripes = (0..stripes).map(|_| self.place(random, whole / stripes)).collect();
                 (whole, SegmentTarget::Striped { chunk_bytes: chunk, stripes })
             };
             parts.push(TableSegment { bytes: bytes_here, kind });
@@ -80,7 +80,7 @@ struct PendingIo {
 }
 
 struct TableSimulation {
-    dice: SeededRandom,
+    random: SeededRandom,
     now: Mono,
     disks: Disks,
     volume: Arc<MappedVolume>,
@@ -91,19 +91,27 @@ struct TableSimulation {
 
 impl TableSimulation {
     fn new(seed: u64) -> TableSimulation {
-        let mut dice = SeededRandom::new(seed);
+        let mut random = SeededRandom::new(seed);
         let mut disks = Disks::new(seed, 3, Timing::Timed(Latency::default()));
-        let size = (20 + dice.below(600)) * BLOCK;
-        let volume = MappedVolume::new(disks.table(&mut dice, size));
+        let size = (20 + random.below(600)) * BLOCK;
+        let volume = MappedVolume::new(disks.table(&mut random, size));
         let device = Arc::clone(&volume) as Arc<dyn BlockDevice>;
         let users = (0..2).map(|_| TestClient::of(&device)).collect();
         let memory = vec![0; size as usize];
-        TableSimulation { dice, now: Mono::ZERO, disks, volume, users, memory, writes_in_flight: Vec::new() }
+        TableSimulation {
+            random,
+            now: Mono::ZERO,
+            disks,
+            volume,
+            users,
+            memory,
+            writes_in_flight: Vec::new(),
+        }
     }
 
     /// Advances time, and checks the completed requests.
     fn turn(&mut self) {
-        self.now = self.now + Duration::from_micros(self.dice.below(3000));
+        self.now = self.now + Duration::from_micros(self.random.below(3000));
         self.disks.advance(self.now);
         self.users.iter().for_each(TestClient::turn);
         self.writes_in_flight.retain(|one| {
@@ -111,7 +119,7 @@ impl TableSimulation {
             assert_eq!(done.result, Ok(()));
             assert_eq!((done.offset, done.end()), (one.from, Some(one.to)), "{done:?}");
             if let Some(expected) = &one.expected {
-                assert!(bytes(&done) == *expected, "{done:?} brought something else");
+                assert!(bytes(&done) == *expected, "{done:?} returned the wrong data");
             }
             false
         });
@@ -119,21 +127,21 @@ impl TableSimulation {
 
     fn request(&mut self) {
         let blocks = self.memory.len() as u64 / BLOCK;
-        let from = self.dice.below(blocks);
-        let to = (from + 1 + self.dice.below(80)).min(blocks);
+        let from = self.random.below(blocks);
+        let to = (from + 1 + self.random.below(80)).min(blocks);
         let (from, to) = (from * BLOCK, to * BLOCK);
         if self.writes_in_flight.iter().any(|one| one.from < to && from < one.to) {
             return;
         }
         let range = from as usize..to as usize;
-        let cuts = [self.dice.below(to - from) as usize, self.dice.below(to - from) as usize];
-        let (request, expected) = match self.dice.below(8) {
+        let cuts = [self.random.below(to - from) as usize, self.random.below(to - from) as usize];
+        let (request, expected) = match self.random.below(8) {
             0 => (Request::new(Op::Discard, from, to - from), None),
             1 => (Request::new(Op::WriteZeroes { unmap: true }, from, to - from), None),
             2..=4 => {
-                let data: Vec<u8> = range.clone().map(|_| self.dice.below(256) as u8).collect();
+                let data: Vec<u8> = range.clone().map(|_| self.random.below(256) as u8).collect();
                 self.memory[range.clone()].copy_from_slice(&data);
-                (Request::write(from, bufs(&data, &cuts), self.dice.one_in(4)), None)
+                (Request::write(from, bufs(&data, &cuts), self.random.one_in(4)), None)
             }
             _ => {
                 let expected = self.memory[range.clone()].to_vec();
@@ -143,13 +151,13 @@ impl TableSimulation {
         if matches!(request.op, Op::Discard | Op::WriteZeroes { .. }) {
             self.memory[range].fill(0);
         }
-        let user = self.dice.below(2) as usize;
+        let user = self.random.below(2) as usize;
         let number = self.users[user].submit(request);
         self.writes_in_flight.push(PendingIo { user, number, from, to, expected });
     }
 
     fn flush(&mut self) {
-        let user = self.dice.below(2) as usize;
+        let user = self.random.below(2) as usize;
         let number = self.users[user].submit(Request::flush());
         self.writes_in_flight.push(PendingIo { user, number, from: 0, to: 0, expected: None });
     }
@@ -177,8 +185,8 @@ impl TableSimulation {
     /// Swaps in a table with different disks, offsets and size, while the users keep issuing requests.
     fn exchange(&mut self) {
         let settled: Arc<AtomicBool> = Arc::default();
-        let told = Arc::clone(&settled);
-        self.volume.suspend(move || told.store(true, Ordering::Relaxed));
+        let notified = Arc::clone(&settled);
+        self.volume.suspend(move || notified.store(true, Ordering::Relaxed));
         let before = self.writes_in_flight.len();
         (0..5).for_each(|_| self.request());
         let late = self.writes_in_flight.len() - before;
@@ -189,22 +197,25 @@ impl TableSimulation {
         assert_eq!(
             self.writes_in_flight.len(),
             late,
-            "those who came before are done, and those who came later wait"
+            "earlier requests must have completed, and later ones must wait"
         );
 
         let old = self.volume.table();
         let size = old.size_bytes();
         let last = self.writes_in_flight.iter().map(|one| one.to).max().unwrap_or(BLOCK);
-        let next_size = if self.dice.one_in(2) { size } else { last + self.dice.below(300) * BLOCK };
+        let next_size = if self.random.one_in(2) { size } else { last + self.random.below(300) * BLOCK };
         let stays = size.min(next_size);
         let reader = TestClient::of(&(MappedVolume::new((*old).clone()) as Arc<dyn BlockDevice>));
         let contents = self.run(&reader, Request::read(0, bufs(&vec![0; stays as usize], &[])));
-        let mut next = Disks::new(self.dice.below(1 << 40), 3, Timing::Timed(Latency::default()));
-        let table = next.table(&mut self.dice, next_size);
+        let mut next = Disks::new(self.random.below(1 << 40), 3, Timing::Timed(Latency::default()));
+        let table = next.table(&mut self.random, next_size);
         for disk in self.volume.leaving(&table) {
             self.run(&TestClient::of(&disk), Request::flush());
         }
-        assert!(self.disks.disks.iter().all(|disk| disk.unflushed_blocks() == 0), "writes were left behind");
+        assert!(
+            self.disks.disks.iter().all(|disk| disk.unflushed_blocks() == 0),
+            "the old disks have unflushed writes"
+        );
         self.disks = next;
         let writer = TestClient::of(&(MappedVolume::new(table.clone()) as Arc<dyn BlockDevice>));
         self.run(&writer, Request::write(0, contents.bufs, false));
@@ -222,7 +233,7 @@ fn volume_behaves_like_disk_for_any_mapping_table() {
     each_seed(60, |seed| {
         let mut world = TableSimulation::new(seed);
         for _ in 0..150 {
-            match world.dice.below(40) {
+            match world.random.below(40) {
                 0 => world.exchange(),
                 1..=3 => world.flush(),
                 4..=25 => world.request(),
@@ -233,7 +244,7 @@ fn volume_behaves_like_disk_for_any_mapping_table() {
         world.flush();
         world.settle();
         let unflushed: usize = world.disks.disks.iter().map(|disk| disk.unflushed_blocks()).sum();
-        assert_eq!(unflushed, 0, "a flush reaches all that was written to");
+        assert_eq!(unflushed, 0, "a flush must reach every disk that was written to");
     });
 }
 
@@ -279,7 +290,7 @@ fn error_and_zero_segments_need_no_device() {
         (user.write(16384, &[1; 512]), user.read(20480, 512).map(drop)),
         (medium(16384), medium(20480))
     );
-    assert_eq!(user.read(12288, 8192).map(drop), medium(16384), "it says where");
+    assert_eq!(user.read(12288, 8192).map(drop), medium(16384), "the error must report the offset");
     assert_eq!(user.write(32768, &[1; 512]), Err(IoError::at(IoErrorKind::OutOfRange, 32768)));
     assert_eq!(user.apply(Op::Read, 32768, 0), Ok(()));
     let map = user.run(Request::new(Op::Map, 0, 32768)).extents;
@@ -332,8 +343,8 @@ fn read_only_volume_rejects_writes() {
 #[test]
 fn watchers_are_notified_only_when_size_changes() {
     #[derive(Default)]
-    struct Heard(Mutex<Vec<u64>>);
-    impl ResizeWatcher for Heard {
+    struct SizeRecorder(Mutex<Vec<u64>>);
+    impl ResizeWatcher for SizeRecorder {
         fn resized(&self, geometry: Geometry) {
             self.0.lock().unwrap().push(geometry.size_bytes);
         }
@@ -341,11 +352,11 @@ fn watchers_are_notified_only_when_size_changes() {
     let disk = MemoryDevice::new(1 << 20, 512);
     let table = |bytes| MappingTable::new(&[TableSegment { bytes, kind: linear(&disk, 0) }], false).unwrap();
     let volume = MappedVolume::new(table(4096));
-    let heard = Arc::new(Heard::default());
-    let watcher: Weak<Heard> = Arc::downgrade(&heard);
+    let sizes = Arc::new(SizeRecorder::default());
+    let watcher: Weak<SizeRecorder> = Arc::downgrade(&sizes);
     volume.watch(watcher);
     [4096, 8192, 8192, 512].into_iter().for_each(|bytes| volume.exchange(table(bytes)));
-    assert_eq!(*heard.0.lock().unwrap(), [8192, 512]);
+    assert_eq!(*sizes.0.lock().unwrap(), [8192, 512]);
 }
 
 #[test]

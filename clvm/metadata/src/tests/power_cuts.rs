@@ -90,29 +90,29 @@ impl CommitSimulation {
 
     /// Tests a power cut at every write of a commit, then completes the commit.
     fn commit_with_cuts(&mut self, next: &VolumeGroup, mut commit: MetadataCommit) {
-        let mut loose: Vec<UnflushedSector> = Vec::new();
+        let mut unflushed: Vec<UnflushedSector> = Vec::new();
         self.texts[1] = self.text(next);
         while commit.phase() != CommitPhase::Done {
             let phase = commit.phase();
             for write in commit.next_step() {
-                loose.extend(sectors(&[write]));
-                self.cut(next, phase, &loose);
+                unflushed.extend(sectors(&[write]));
+                self.cut(next, phase, &unflushed);
             }
             if !self.never_flushes {
-                apply(&mut self.disks, &loose);
-                loose.clear();
+                apply(&mut self.disks, &unflushed);
+                unflushed.clear();
             }
         }
-        apply(&mut self.disks, &loose);
-        assert_eq!(self.told(&self.disks, next), vec![next.seqno; 3]);
+        apply(&mut self.disks, &unflushed);
+        assert_eq!(self.seqnos(&self.disks, next), vec![next.seqno; 3]);
         self.group = next.clone();
         self.texts.swap(0, 1);
     }
 
     /// Checks the disks with subsets of the unflushed sectors applied. For a few sectors, it tries every subset. For many, it
     /// tries the nearly full and nearly empty subsets, and random ones.
-    fn cut(&mut self, next: &VolumeGroup, phase: CommitPhase, loose: &[UnflushedSector]) {
-        let len = loose.len();
+    fn cut(&mut self, next: &VolumeGroup, phase: CommitPhase, unflushed: &[UnflushedSector]) {
+        let len = unflushed.len();
         let subsets: Vec<u64> = if len <= 5 {
             (0..1 << len).collect()
         } else {
@@ -122,38 +122,38 @@ impl CommitSimulation {
         };
         for subset in subsets {
             let mut disks = self.disks.clone();
-            let there = loose.iter().enumerate().filter(|(i, _)| subset & (1 << (i % 64)) != 0);
-            apply(&mut disks, there.map(|(_, sector)| sector));
-            let told = self.told(&disks, next);
-            let newest = told.iter().max().expect("some area");
+            let survivors = unflushed.iter().enumerate().filter(|(i, _)| subset & (1 << (i % 64)) != 0);
+            apply(&mut disks, survivors.map(|(_, sector)| sector));
+            let seqnos = self.seqnos(&disks, next);
+            let newest = seqnos.iter().max().expect("some area");
             assert!(
                 phase == CommitPhase::Commit || *newest == self.group.seqno,
-                "nobody has the new one before the end"
+                "the new metadata is visible before the commit phase"
             );
             self.cuts += 1;
         }
     }
 
     /// Checks that the disks are consistent, and returns the seqno in each metadata area.
-    fn told(&self, disks: &[SimDisk], next: &VolumeGroup) -> Vec<u32> {
+    fn seqnos(&self, disks: &[SimDisk], next: &VolumeGroup) -> Vec<u32> {
         let found = scan_all(disks);
-        let mut told = Vec::new();
+        let mut seqnos = Vec::new();
         for (found, label) in found.iter().zip(&self.labels) {
             let found = found.as_ref().expect("a PV was lost");
-            assert_eq!(found.label, *label, "nobody writes the label");
+            assert_eq!(found.label, *label, "a commit changed the label");
             for area in &found.areas {
                 assert!(area.header.is_ok(), "a header was torn");
                 let copy = area.committed.as_ref().expect("an area was emptied").as_ref();
                 let text = &copy.expect("a text was overwritten").text;
                 let which =
                     self.texts.iter().position(|known| **known == **text).expect("neither old nor new");
-                told.push([self.group.seqno, next.seqno][which]);
+                seqnos.push([self.group.seqno, next.seqno][which]);
             }
         }
         let survey = AssembledGroups::of(&found);
         let [group] = &survey.groups[..] else { panic!("one group") };
         let newest = if group.group.seqno == next.seqno { next } else { &self.group };
-        assert_eq!((&group.group, Some(&newest.seqno)), (newest, told.iter().max()));
+        assert_eq!((&group.group, Some(&newest.seqno)), (newest, seqnos.iter().max()));
         for finding in &group.findings {
             let is_known = match finding.what {
                 AreaFault::Stale { seqno, newest } => (seqno, newest) == (self.group.seqno, next.seqno),
@@ -162,7 +162,7 @@ impl CommitSimulation {
             };
             assert!(is_known, "{finding:?}");
         }
-        told
+        seqnos
     }
 }
 
@@ -176,7 +176,10 @@ fn power_cut_leaves_old_or_new_metadata() {
             match world.commit(&next) {
                 Ok(commit) => world.commit_with_cuts(&next, commit),
                 Err(CommitPlanError::TooLarge { bytes, most, .. }) => {
-                    assert!(bytes > most && next.lvs.len() > world.group.lvs.len(), "what removes fits");
+                    assert!(
+                        bytes > most && next.lvs.len() > world.group.lvs.len(),
+                        "a removal must always fit"
+                    );
                     refused += 1;
                 }
                 Err(other) => panic!("{other}"),
@@ -184,19 +187,22 @@ fn power_cut_leaves_old_or_new_metadata() {
         }
         cuts += world.cuts;
     });
-    assert!(cuts > 5000 && refused > 3, "{cuts} cuts, {refused} times no room");
+    assert!(cuts > 5000 && refused > 3, "{cuts} cuts, {refused} changes were too large");
 }
 
 #[test]
 fn simulator_detects_missing_flushes() {
-    let said = (0..10).find_map(|seed| {
+    let message = (0..10).find_map(|seed| {
         let mut world = CommitSimulation::new(seed);
         world.never_flushes = true;
         let next = world.change();
         let commit = world.commit(&next).unwrap();
         catch_panic(|| world.commit_with_cuts(&next, commit)).err()
     });
-    assert!(said.is_some_and(|said| said.contains("a text was overwritten")), "a header before its text");
+    assert!(
+        message.is_some_and(|message| message.contains("a text was overwritten")),
+        "a header that was written before its text went undetected"
+    );
 }
 
 #[test]
@@ -210,8 +216,9 @@ fn commits_continue_from_state_left_by_power_cut() {
                 apply(&mut world.disks, &sectors(&commit.next_step()));
             }
             let cut: Vec<UnflushedSector> = sectors(&commit.next_step());
-            let there: Vec<&UnflushedSector> = cut.iter().filter(|_| world.random.below(2) == 0).collect();
-            apply(&mut world.disks, there);
+            let survivors: Vec<&UnflushedSector> =
+                cut.iter().filter(|_| world.random.below(2) == 0).collect();
+            apply(&mut world.disks, survivors);
             // The next command finds either the old or the new group, and sometimes repairs it first.
             let found = scan_all(&world.disks);
             let group = AssembledGroups::of(&found).groups.remove(0);
@@ -242,23 +249,26 @@ fn corrupt_and_stale_copies_are_reported_and_repaired() {
     world.disks[1].damage(LARGE_AREA.offset + header.committed.unwrap().offset + 700);
     let survey = AssembledGroups::of(&scan_all(&world.disks));
     let seqno = next.seqno - 1;
-    let said = |survey: &AssembledGroups| {
+    let messages = |survey: &AssembledGroups| {
         survey.groups[0].findings.iter().map(|f| f.what.to_string()).collect::<Vec<_>>()
     };
-    assert_eq!(survey.groups[0].group, next, "the second area of the second PV has it");
-    assert_eq!(said(&survey)[0], format!("the text has seqno {seqno}, the newest one has {}", next.seqno));
-    assert!(said(&survey)[1].starts_with("the text at "), "{:?}", said(&survey));
+    assert_eq!(survey.groups[0].group, next, "the second area of the second PV has the new metadata");
+    assert_eq!(
+        messages(&survey)[0],
+        format!("stale metadata with seqno {seqno}; the newest is {}", next.seqno)
+    );
+    assert!(messages(&survey)[1].starts_with("metadata text at offset "), "{:?}", messages(&survey));
     world.disks[1].damage(SECOND_AREA.offset + 30);
     let survey = AssembledGroups::of(&scan_all(&world.disks));
-    assert_eq!(survey.groups[0].group.seqno, seqno, "only the stale one is left");
+    assert_eq!(survey.groups[0].group.seqno, seqno, "only the stale copy is left");
     world.disks[1].damage(SECOND_AREA.offset + 30);
     let found = scan_all(&world.disks);
     let commit = AssembledGroups::of(&found).groups[0].repair(&found).unwrap().unwrap();
     world.run(commit);
     let found = scan_all(&world.disks);
     let whole = AssembledGroups::of(&found);
-    assert_eq!((&whole.groups[0].group, said(&whole)), (&next, Vec::new()));
-    assert!(whole.groups[0].repair(&found).unwrap().is_none(), "there is nothing left to do");
+    assert_eq!((&whole.groups[0].group, messages(&whole)), (&next, Vec::new()));
+    assert!(whole.groups[0].repair(&found).unwrap().is_none(), "nothing must be left to repair");
 }
 
 #[test]
@@ -300,8 +310,8 @@ fn removal_fits_in_full_metadata_area() {
     group.tags = vec!["t".repeat(most - 1 - full.len() - "tags = [\"\"]\n".len())];
     full = group.print(&terse, TextFormat::Disk);
     assert_eq!(full.len() + 1, most);
-    let place = TextLocation::after(None, &SMALL_AREA, (most as u64, 0));
-    assert_eq!(fill_percent(place.bytes, &[target(None)]), 100);
+    let location = TextLocation::after(None, &SMALL_AREA, (most as u64, 0));
+    assert_eq!(fill_percent(location.bytes, &[target(None)]), 100);
     // The removal has a longer description, a longer host name and a seqno with more digits.
     let wordy =
         CreationInfo { description: "Write from lvremove. ".repeat(90), host: "h".repeat(64), ..made() };
@@ -314,13 +324,13 @@ fn removal_fits_in_full_metadata_area() {
     fewer.push(VolumeGroup { tags: Vec::new(), ..group.clone() });
     for next in fewer {
         let next = VolumeGroup { seqno: 1_000_000_000, ..next };
-        let targets = vec![target(Some(place))];
+        let targets = vec![target(Some(location))];
         let commit = MetadataCommit::new(&text_for(&next, &wordy, &targets), targets);
         assert!(commit.is_ok(), "{commit:?}");
     }
     let mut more = group;
     more.tags.push("t".repeat(400));
-    let targets = vec![target(Some(place))];
+    let targets = vec![target(Some(location))];
     let refused = MetadataCommit::new(&text_for(&more, &wordy, &targets), targets);
     assert!(matches!(refused, Err(CommitPlanError::TooLarge { .. })), "{refused:?}");
 }
@@ -361,7 +371,11 @@ fn commit_continues_without_failed_disk() {
         let survey = AssembledGroups::of(&scan_all(&world.disks));
         let [group] = &survey.groups[..] else { panic!("one group") };
         let stale = AreaFault::Stale { seqno: world.group.seqno, newest: next.seqno };
-        assert_eq!((&group.group, &group.findings[0].what), (&next, &stale), "it failed in step {failing}");
+        assert_eq!(
+            (&group.group, &group.findings[0].what),
+            (&next, &stale),
+            "the disk failed in step {failing}"
+        );
         assert_eq!(commit.lose(1), Err(CommitPlanError::NoArea));
     }
 }

@@ -65,37 +65,45 @@ fn lvm2_metadata_parses_into_expected_fields() {
     let visible = group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible);
     let visible: Vec<&str> = visible.map(|(lv, _)| lv.name.as_str()).collect();
     let expected = "lin str mir r1 r5 r0 snap pool thin1 thin2 ext thin3 cached err";
-    assert_eq!(visible.join(" "), expected, "as lvs without -a has them");
+    assert_eq!(visible.join(" "), expected, "must match lvs without -a");
 }
 
 #[test]
 fn parse_errors_name_location_and_cause() {
-    for (from, to, said) in [
-        ("seqno = 8", "seqno = \"x\"", "line 13: vgx: seqno is \"x\", expected a number of that size"),
-        ("seqno = 8", "seqno 8", "line 13: \"seqno\" is followed by neither = nor {"),
-        ("seqno = 8", "", "vgx: the field seqno is missing"),
-        ("extent_count = 4\t", "extent_count = 5\t", "expected some from 5 on"),
-        ("\"pv0\", 0\n", "\"pv0\", 1\n", "extent 4 of pv0 belongs to lin and to str"),
-        ("\"pv0\", 0\n", "\"pv0\", 298\n", "lin has extents 298 to 302 of pv0, which has 299"),
-        ("\"pv0\", 0\n", "\"pv7\", 0\n", "lin is made of pv7, which is not there"),
-        ("\"pv0\", 0\n", "\"lin\", 0\n", "lin lies on itself"),
-        ("stripe_count = 2", "stripe_count = 3", "str/segment1: 3 stripes, mirrors or devices are said"),
-        ("segment_count = 2", "segment_count = 1", "lin: segment_count is 1, and there are 2"),
-        ("\tlin {", "\t../lin {", "\"../lin\" is no name"),
-        ("\tstr {", "\tlin {", "lin is there twice"),
+    for (from, to, message) in [
+        (
+            "seqno = 8",
+            "seqno = \"x\"",
+            "line 13: vgx: seqno is \"x\", expected an integer within the field's range",
+        ),
+        ("seqno = 8", "seqno 8", "line 13: expected = or { after \"seqno\""),
+        ("seqno = 8", "", "vgx: missing field seqno"),
+        ("extent_count = 4\t", "extent_count = 5\t", "expected a non-empty segment starting at 5"),
+        ("\"pv0\", 0\n", "\"pv0\", 1\n", "extent 4 of pv0 is allocated to both lin and str"),
+        ("\"pv0\", 0\n", "\"pv0\", 298\n", "lin uses extents 298 to 302 of pv0, which has only 299"),
+        ("\"pv0\", 0\n", "\"pv7\", 0\n", "lin refers to pv7, which does not exist"),
+        ("\"pv0\", 0\n", "\"lin\", 0\n", "lin is stacked on itself"),
+        (
+            "stripe_count = 2",
+            "stripe_count = 3",
+            "str/segment1: the segment declares 3 stripes, mirrors or devices",
+        ),
+        ("segment_count = 2", "segment_count = 1", "lin: segment_count is 1, but 2 segments are listed"),
+        ("\tlin {", "\t../lin {", "invalid name \"../lin\""),
+        ("\tstr {", "\tlin {", "duplicate name or UUID lin"),
         ("\"cling\"", "\"clung\"", "expected one of contiguous, cling, cling_by_tags"),
-        ("version = 1", "version = 2", "this is no volume group"),
-        ("vgx {", "vgx {\n}\nvgx {", "vgx: the field id is missing"),
-        ("device = \"/dev/loop0", "device = /dev/\"loop0", "line 29: \"loop0\" is followed by"),
+        ("version = 1", "version = 2", "not volume group metadata"),
+        ("vgx {", "vgx {\n}\nvgx {", "vgx: missing field id"),
+        ("device = \"/dev/loop0", "device = /dev/\"loop0", "line 29: expected = or { after \"loop0\""),
     ] {
         assert!(ALL_LV_TYPES_VG.contains(from), "{from}");
         let error = VolumeGroup::parse(&ALL_LV_TYPES_VG.replacen(from, to, 1)).unwrap_err().to_string();
-        assert!(error.contains(said), "{from:?} as {to:?}: {error}");
+        assert!(error.contains(message), "{from:?} as {to:?}: {error}");
     }
     let deep = "a {".repeat(DEPTH_MAX + 1);
-    assert!(Section::parse(&deep).unwrap_err().what.starts_with("more than 16 sections"));
-    assert!(Section::parse("a {").unwrap_err().what.starts_with("the text ends within"));
-    assert!(Section::parse("a = 1 }").unwrap_err().what.starts_with("} where"));
+    assert!(Section::parse(&deep).unwrap_err().what.starts_with("sections are nested more than 16 deep"));
+    assert!(Section::parse("a {").unwrap_err().what.starts_with("unexpected end of text inside a section"));
+    assert!(Section::parse("a = 1 }").unwrap_err().what.starts_with("unexpected } outside a section"));
 }
 
 #[test]

@@ -55,56 +55,58 @@ impl SimCluster {
             if self.below(8) == 0 {
                 self.write(self.below(3), self.below(6)).unwrap();
             }
-            let there = &mut self.disks[disk].borrow_mut()[at..at + half];
+            let on_disk = &mut self.disks[disk].borrow_mut()[at..at + half];
             if let StoreRequest::Read(..) = ask {
-                part.copy_from_slice(there);
+                part.copy_from_slice(on_disk);
             } else {
-                there.copy_from_slice(part);
+                on_disk.copy_from_slice(part);
             }
         }
         buf
     }
 
     fn write(&self, node: usize, chunk: usize) -> Result<(), InvalidationCause> {
-        let Ok(mut known) = self.nodes[node].try_borrow_mut() else { return Ok(()) };
+        let Ok(mut index) = self.nodes[node].try_borrow_mut() else { return Ok(()) };
         let chunks: Vec<u64> = (chunk as u64..6).take(1 + self.below(2)).collect();
-        known.keep(node as u32, &chunks, &mut |ask| Ok(self.io(0, ask)), &mut |ask| Ok(self.io(1, ask)))?;
+        index.keep(node as u32, &chunks, &mut |ask| Ok(self.io(0, ask)), &mut |ask| Ok(self.io(1, ask)))?;
         self.disks[0].borrow_mut()[chunk * CHUNK..SIZE.min((chunk + chunks.len()) * CHUNK)].fill(0xf0);
         Ok(())
     }
 
-    fn read(&self, known: &mut SavedChunkIndex, at: usize) -> Result<Buf, InvalidationCause> {
+    fn read(&self, index: &mut SavedChunkIndex, at: usize) -> Result<Buf, InvalidationCause> {
         let len = (SIZE - at).min(2 * CHUNK);
-        known.read(at as u64, len, &mut |ask| Ok(self.io(0, ask)), &mut |ask| Ok(self.io(1, ask)))
+        index.read(at as u64, len, &mut |ask| Ok(self.io(0, ask)), &mut |ask| Ok(self.io(1, ask)))
     }
 }
 
 #[test]
 fn snapshot_stays_consistent_when_nodes_race_for_chunk() {
     for seed in 0..300 {
-        let site = SimCluster::new(seed, 20 * CHUNK);
-        let (before, mut reader) = (site.disks[0].borrow().clone(), SavedChunkIndex::new(site.layout));
-        site.write(site.below(3), site.below(6)).unwrap();
-        for (at, right) in (0..).step_by(2 * CHUNK).zip(before.chunks(2 * CHUNK)) {
-            assert!(*site.read(&mut reader, at).unwrap() == *right, "seed {seed}, byte {at}");
+        let cluster = SimCluster::new(seed, 20 * CHUNK);
+        let (before, mut reader) = (cluster.disks[0].borrow().clone(), SavedChunkIndex::new(cluster.layout));
+        cluster.write(cluster.below(3), cluster.below(6)).unwrap();
+        for (at, expected) in (0..).step_by(2 * CHUNK).zip(before.chunks(2 * CHUNK)) {
+            assert!(*cluster.read(&mut reader, at).unwrap() == *expected, "seed {seed}, byte {at}");
         }
-        assert!(*site.disks[0].borrow() != before);
+        assert!(*cluster.disks[0].borrow() != before);
     }
 }
 
 #[test]
 fn overflow_and_corruption_are_reported_and_old_snapshot_is_ignored() {
-    let site = SimCluster::new(1, 4 * CHUNK);
+    let cluster = SimCluster::new(1, 4 * CHUNK);
     // Keep the other nodes from writing.
-    let _busy: Vec<_> = site.nodes.iter().map(RefCell::borrow_mut).collect();
-    let mut known = SavedChunkIndex::new(site.layout);
+    let _busy: Vec<_> = cluster.nodes.iter().map(RefCell::borrow_mut).collect();
+    let mut index = SavedChunkIndex::new(cluster.layout);
     let mut keep =
-        |chunk| known.keep(0, &[chunk], &mut |ask| Ok(site.io(0, ask)), &mut |ask| Ok(site.io(1, ask)));
+        |chunk| index.keep(0, &[chunk], &mut |ask| Ok(cluster.io(0, ask)), &mut |ask| Ok(cluster.io(1, ask)));
     assert_eq!([keep(1), keep(1), keep(2)], [Ok(()), Ok(()), Err(InvalidationCause::Full)]);
-    site.disks[1].borrow_mut()[CHUNK] ^= 1;
+    cluster.disks[1].borrow_mut()[CHUNK] ^= 1;
     assert_eq!(
-        site.read(&mut SavedChunkIndex::new(site.layout), 0).err(),
+        cluster.read(&mut SavedChunkIndex::new(cluster.layout), 0).err(),
         Some(InvalidationCause::Damaged(CHUNK_BYTES))
     );
-    assert!(site.read(&mut SavedChunkIndex::new(SnapshotLayout { snapshot: 2, ..site.layout }), 0).is_ok());
+    assert!(
+        cluster.read(&mut SavedChunkIndex::new(SnapshotLayout { snapshot: 2, ..cluster.layout }), 0).is_ok()
+    );
 }

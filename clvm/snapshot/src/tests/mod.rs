@@ -34,7 +34,7 @@ impl CompletionHandler for CompletionSink {
 struct SimHost {
     context: ChannelContext,
     disks: Vec<FaultDevice>,
-    ended: Rc<CompletionSink>,
+    completed: Rc<CompletionSink>,
     now: Mono,
     tokens: u64,
 }
@@ -47,7 +47,7 @@ impl SimHost {
         SimHost {
             context: ChannelContext::in_memory_only(),
             disks: sizes.map(disk).collect(),
-            ended: Rc::default(),
+            completed: Rc::default(),
             now: Mono::ZERO,
             tokens: 0,
         }
@@ -67,15 +67,15 @@ impl SimHost {
 
     fn submit(&mut self, channel: &dyn Channel, mut request: Request) -> u64 {
         self.tokens += 1;
-        request.push_frame(Rc::clone(&self.ended) as Rc<dyn CompletionHandler>, self.tokens);
+        request.push_frame(Rc::clone(&self.completed) as Rc<dyn CompletionHandler>, self.tokens);
         channel.submit(request);
         self.tokens
     }
 
     fn take(&self, token: u64) -> Option<Request> {
-        let mut ended = self.ended.0.borrow_mut();
-        let at = ended.iter().position(|(of, _)| *of == token)?;
-        Some(ended.swap_remove(at).1)
+        let mut completed = self.completed.0.borrow_mut();
+        let at = completed.iter().position(|(of, _)| *of == token)?;
+        Some(completed.swap_remove(at).1)
     }
 
     /// Runs one request to completion. Other requests may complete meanwhile.
@@ -99,7 +99,7 @@ impl SimHost {
         let half = (len / 1024 * 512) as usize;
         let bufs = Bufs::from_iter([half, len as usize - half].map(|n| self.context.pool.get(n)));
         let done = self.ask(channel, Request::read(offset, bufs));
-        assert_eq!(done.offset, offset, "a request came back changed");
+        assert_eq!(done.offset, offset, "the request's offset changed");
         done.result.map(|()| done.bufs.iter().flat_map(|buf| buf.to_vec()).collect())
     }
 
@@ -131,7 +131,7 @@ impl SimHost {
     fn crash(&mut self) {
         self.disks.iter().for_each(|disk| _ = disk.crash(InFlightPolicy::Die));
         self.context.completions.abandon();
-        self.ended.0.take().into_iter().for_each(|(_, request)| request.abandon());
+        self.completed.0.take().into_iter().for_each(|(_, request)| request.abandon());
         self.context = ChannelContext::in_memory_only();
     }
 

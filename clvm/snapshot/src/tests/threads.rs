@@ -7,13 +7,13 @@ use block::MemoryDevice;
 use super::*;
 
 fn ask(context: &ChannelContext, channel: &dyn Channel, mut request: Request) -> Request {
-    let ended = Rc::new(CompletionSink::default());
-    request.push_frame(Rc::clone(&ended) as Rc<dyn CompletionHandler>, 0);
+    let completed = Rc::new(CompletionSink::default());
+    request.push_frame(Rc::clone(&completed) as Rc<dyn CompletionHandler>, 0);
     channel.submit(request);
     loop {
         context.completions.run();
         context.calls.answer();
-        if let Some((_, done)) = ended.0.borrow_mut().pop() {
+        if let Some((_, done)) = completed.0.borrow_mut().pop() {
             return done;
         }
         std::thread::yield_now();

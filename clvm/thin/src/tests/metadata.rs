@@ -32,27 +32,27 @@ pub(super) fn step(
     time: &mut u64,
 ) {
     let volume = random.below(6) as u32;
-    let is_there = model.contains_key(&volume);
+    let exists = model.contains_key(&volume);
     match random.below(40) {
         0 => {
             let done = pool.tell(PoolMessage::CreateThin(volume), io);
-            assert_eq!(done.is_ok(), !is_there);
+            assert_eq!(done.is_ok(), !exists);
             model.entry(volume).or_default();
         }
         1 | 2 => {
             let origin = random.below(6) as u32;
             let done = pool.tell(PoolMessage::CreateSnap { volume, origin }, io);
-            assert_eq!(done.is_ok(), !is_there && model.contains_key(&origin));
+            assert_eq!(done.is_ok(), !exists && model.contains_key(&origin));
             if done.is_ok() {
                 model.insert(volume, model[&origin].clone());
             }
         }
         3 => {
             let done = pool.tell(PoolMessage::Delete(volume), io);
-            assert_eq!(done.is_ok(), is_there);
+            assert_eq!(done.is_ok(), exists);
             model.remove(&volume);
         }
-        4..8 if is_there => {
+        4..8 if exists => {
             let start = random.below(3000);
             let end = start + random.below(700);
             let mut next = Some(start);
@@ -64,7 +64,7 @@ pub(super) fn step(
             model.get_mut(&volume).unwrap().retain(|block, _| !(start..end).contains(block));
         }
         8 => pool.commit(io).unwrap(),
-        _ if is_there => {
+        _ if exists => {
             let start = random.below(3000);
             for block in start..start + random.below(60) {
                 *time += 1;
@@ -243,9 +243,13 @@ fn invalid_pool_message_changes_nothing() {
     let tell = |message| pool.tell(message, &mut io(&log)).map_err(|failure| failure.to_string());
     assert_eq!(tell(PoolMessage::CreateThin(7)), Ok(()));
     assert!(tell(PoolMessage::CreateThin(7)).unwrap_err().contains("already"));
-    assert!(tell(PoolMessage::CreateThin(1 << 24)).unwrap_err().contains("up to 16777215"));
-    assert!(tell(PoolMessage::CreateSnap { volume: 8, origin: 9 }).unwrap_err().contains("no volume 9"));
-    assert!(tell(PoolMessage::SetTransactionId { old: 1, new: 2 }).unwrap_err().contains("is 0, and not 1"));
+    assert!(tell(PoolMessage::CreateThin(1 << 24)).unwrap_err().contains("exceeds the maximum of 16777215"));
+    assert!(
+        tell(PoolMessage::CreateSnap { volume: 8, origin: 9 })
+            .unwrap_err()
+            .contains("thin device 9 does not exist")
+    );
+    assert!(tell(PoolMessage::SetTransactionId { old: 1, new: 2 }).unwrap_err().contains("is 0, expected 1"));
     assert_eq!(tell(PoolMessage::SetTransactionId { old: 0, new: 2 }), Ok(()));
     assert_eq!(pool.figures().transaction_id, 2);
     assert_eq!(check::check(&log.borrow().bytes).0.transaction_id, 2);

@@ -45,7 +45,7 @@ impl LoggingDevice {
             PoolIoRequest::Flush(PoolDevice::Metadata) => self.flushes.push(self.writes.len()),
             PoolIoRequest::Flush(PoolDevice::Data) => {}
             PoolIoRequest::Discard(at, len) => self.discards.push((at, len)),
-            PoolIoRequest::Pause => panic!("nobody else is at work"),
+            PoolIoRequest::Pause => panic!("unexpected pause: no other thread uses the pool"),
         }
         Ok(Buf::zeroed(0))
     }

@@ -13,8 +13,8 @@ use super::*;
 
 fn run(name: &str, args: &[&str]) -> String {
     let done = Command::new(name).args(args).output().unwrap();
-    let said = String::from_utf8_lossy(&done.stderr);
-    assert!(done.status.success() && said.is_empty(), "{name} {args:?}: {said}");
+    let stderr = String::from_utf8_lossy(&done.stderr);
+    assert!(done.status.success() && stderr.is_empty(), "{name} {args:?}: {stderr}");
     String::from_utf8(done.stdout).unwrap()
 }
 
@@ -26,8 +26,8 @@ fn dumped(file: &str) -> String {
 #[test]
 fn stock_tools_accept_and_round_trip_metadata_needs_thin_check() {
     each_seed(12, |seed| {
-        let (mut random, folder) = (SeededRandom::new(seed), TestDir::new());
-        let file = |name: &str| folder.path(name).to_str().unwrap().to_owned();
+        let (mut random, test_dir) = (SeededRandom::new(seed), TestDir::new());
+        let file = |name: &str| test_dir.path(name).to_str().unwrap().to_owned();
         let log = LoggingDevice::new(4096);
         let mut pool = open(&log, BLOCKS);
         let (mut model, mut time) = (Model::new(), 0);
@@ -63,14 +63,14 @@ fn stock_tools_accept_and_round_trip_metadata_needs_thin_check() {
 
 #[test]
 fn stock_tools_accept_metadata_after_power_cut_needs_thin_check() {
-    let (mut random, folder) = (SeededRandom::new(1), TestDir::new());
+    let (mut random, test_dir) = (SeededRandom::new(1), TestDir::new());
     let log = LoggingDevice::new(1024);
     let pool = open(&log, BLOCKS);
     let (mut model, mut time) = (Model::new(), 0);
     for _ in 0..250 {
         step(&pool, &mut io(&log), &mut random, &mut model, &mut time);
     }
-    let crashed = folder.path("crashed").to_str().unwrap().to_owned();
+    let crashed = test_dir.path("crashed").to_str().unwrap().to_owned();
     let checked = cut_everywhere(&log.borrow(), &mut random, |image| {
         std::fs::write(&crashed, image).unwrap();
         run("thin_check", &["-q", &crashed]);

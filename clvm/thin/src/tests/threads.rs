@@ -20,13 +20,13 @@ impl CompletionHandler for CompletionSink {
 }
 
 fn ask(context: &ChannelContext, channel: &dyn Channel, mut request: Request) -> Request {
-    let ended = Rc::new(CompletionSink::default());
-    request.push_frame(Rc::clone(&ended) as Rc<dyn CompletionHandler>, 0);
+    let completed = Rc::new(CompletionSink::default());
+    request.push_frame(Rc::clone(&completed) as Rc<dyn CompletionHandler>, 0);
     channel.submit(request);
     loop {
         context.completions.run();
         context.calls.answer();
-        if let Some(done) = ended.0.borrow_mut().take() {
+        if let Some(done) = completed.0.borrow_mut().take() {
             return done;
         }
         std::thread::yield_now();

@@ -38,7 +38,7 @@ struct SimHost {
     threads: [ChannelContext; 2],
     metadata: FaultDevice,
     data: FaultDevice,
-    ended: Rc<CompletionSink>,
+    completed: Rc<CompletionSink>,
     now: Cell<Mono>,
     tokens: Cell<u64>,
 }
@@ -49,7 +49,7 @@ impl SimHost {
             threads: [ChannelContext::in_memory_only(), ChannelContext::in_memory_only()],
             metadata: FaultDevice::new(FaultConfig::harsh(1 << 20, 512, seed * 2)),
             data: FaultDevice::new(FaultConfig::harsh(data_bytes, 512, seed * 2 + 1)),
-            ended: Rc::default(),
+            completed: Rc::default(),
             now: Cell::new(Mono::ZERO),
             tokens: Cell::new(0),
         }
@@ -67,7 +67,7 @@ impl SimHost {
 
     fn submit(&self, channel: &dyn Channel, mut request: Request) -> u64 {
         self.tokens.set(self.tokens.get() + 1);
-        request.push_frame(Rc::clone(&self.ended) as Rc<dyn CompletionHandler>, self.tokens.get());
+        request.push_frame(Rc::clone(&self.completed) as Rc<dyn CompletionHandler>, self.tokens.get());
         channel.submit(request);
         self.tokens.get()
     }
@@ -75,9 +75,9 @@ impl SimHost {
     fn ask(&self, channel: &dyn Channel, request: Request) -> Request {
         let token = self.submit(channel, request);
         for _ in 0..200_000 {
-            let at = self.ended.0.borrow().iter().position(|(of, _)| *of == token);
+            let at = self.completed.0.borrow().iter().position(|(of, _)| *of == token);
             if let Some(at) = at {
-                return self.ended.0.borrow_mut().swap_remove(at).1;
+                return self.completed.0.borrow_mut().swap_remove(at).1;
             }
             self.step();
         }
@@ -126,7 +126,7 @@ impl SimHost {
         self.metadata.crash(InFlightPolicy::Die);
         self.data.crash(InFlightPolicy::Die);
         self.threads.iter().for_each(|thread| thread.completions.abandon());
-        self.ended.0.take().into_iter().for_each(|(_, request)| request.abandon());
+        self.completed.0.take().into_iter().for_each(|(_, request)| request.abandon());
         self.threads = [ChannelContext::in_memory_only(), ChannelContext::in_memory_only()];
     }
 
@@ -150,7 +150,7 @@ enum PendingIo {
 #[derive(Default)]
 struct Workload {
     volumes: BTreeMap<u32, (Oracle, [Rc<dyn Channel>; 2])>,
-    asked: BTreeMap<u64, PendingIo>,
+    pending: BTreeMap<u64, PendingIo>,
 }
 
 fn blocks(random: &mut SeededRandom) -> Range<u64> {
@@ -161,12 +161,12 @@ fn blocks(random: &mut SeededRandom) -> Range<u64> {
 }
 
 impl Workload {
-    fn ask(&mut self, machine: &SimHost, random: &mut SeededRandom) {
+    fn ask(&mut self, host: &SimHost, random: &mut SeededRandom) {
         let Some(at) = (random.next_u64() as usize).checked_rem(self.volumes.len()) else { return };
         let Some((&volume, (oracle, channels))) = self.volumes.iter_mut().nth(at) else { return };
         let range = blocks(random);
         let (offset, len) = (range.start * BLOCK, (range.end - range.start) * BLOCK);
-        let (asked, request) = match random.below(16) {
+        let (pending, request) = match random.below(16) {
             0 => (PendingIo::Flush(volume, oracle.flush()), Request::flush()),
             1 => (PendingIo::Discard(volume, oracle.zero(range)), Request::new(Op::Discard, offset, len)),
             2 => {
@@ -186,20 +186,20 @@ impl Workload {
                 )
             }
         };
-        let token = machine.submit(&*channels[random.next_u64() as usize % 2], request);
-        self.asked.insert(token, asked);
+        let token = host.submit(&*channels[random.next_u64() as usize % 2], request);
+        self.pending.insert(token, pending);
     }
 
-    fn hear(&mut self, machine: &SimHost) {
-        for (token, request) in machine.ended.0.take() {
+    fn collect_completions(&mut self, host: &SimHost) {
+        for (token, request) in host.completed.0.take() {
             assert_eq!(request.result, Ok(()), "{request:?}");
-            let asked = self.asked.remove(&token).unwrap();
+            let pending = self.pending.remove(&token).unwrap();
             let (PendingIo::Write(volume, _)
             | PendingIo::Discard(volume, _)
             | PendingIo::Read(volume, _)
-            | PendingIo::Flush(volume, _)) = asked;
+            | PendingIo::Flush(volume, _)) = pending;
             let oracle = &mut self.volumes.get_mut(&volume).unwrap().0;
-            match asked {
+            match pending {
                 PendingIo::Write(_, token) => oracle.write_done(token, true),
                 PendingIo::Discard(_, token) => oracle.discard_done(token),
                 PendingIo::Flush(_, token) => oracle.flush_done(token, true),
@@ -214,46 +214,46 @@ impl Workload {
     }
 
     /// Runs until all requests have completed.
-    fn settle(&mut self, machine: &SimHost) {
+    fn settle(&mut self, host: &SimHost) {
         for _ in 0..200_000 {
-            if self.asked.is_empty() {
+            if self.pending.is_empty() {
                 return;
             }
-            machine.step();
-            self.hear(machine);
+            host.step();
+            self.collect_completions(host);
         }
-        panic!("{} requests hang", self.asked.len());
+        panic!("{} requests hang", self.pending.len());
     }
 
-    fn read_all(&mut self, machine: &SimHost) {
+    fn read_all(&mut self, host: &SimHost) {
         for (volume, (oracle, channels)) in &mut self.volumes {
             let token = oracle.read(0..SIZE / BLOCK);
             let read =
-                machine.ask(&*channels[0], Request::read(0, Bufs::from_iter([Buf::zeroed(SIZE as usize)])));
+                host.ask(&*channels[0], Request::read(0, Bufs::from_iter([Buf::zeroed(SIZE as usize)])));
             read.result.unwrap();
             oracle.read_done(token, &read.bufs[0]).unwrap_or_else(|wrong| panic!("volume {volume}: {wrong}"));
         }
     }
 
-    fn tell(&mut self, machine: &SimHost, pool: &Arc<Pool>, random: &mut SeededRandom) {
+    fn tell(&mut self, host: &SimHost, pool: &Arc<Pool>, random: &mut SeededRandom) {
         let free = (0..4).find(|volume| !self.volumes.contains_key(volume));
         let some = self.volumes.keys().nth(random.next_u64() as usize % 4).copied();
         match (free, some) {
             (Some(volume), Some(origin)) => {
                 // The origin must have no writes in flight.
-                self.settle(machine);
-                pool.tell(PoolMessage::CreateSnap { volume, origin }, &mut machine.io()).unwrap();
+                self.settle(host);
+                pool.tell(PoolMessage::CreateSnap { volume, origin }, &mut host.io()).unwrap();
                 let oracle = self.volumes[&origin].0.clone();
-                self.volumes.insert(volume, (oracle, machine.open(pool, volume)));
+                self.volumes.insert(volume, (oracle, host.open(pool, volume)));
             }
             (Some(volume), None) => {
-                pool.tell(PoolMessage::CreateThin(volume), &mut machine.io()).unwrap();
-                self.volumes.insert(volume, (Oracle::new(BLOCK as usize), machine.open(pool, volume)));
+                pool.tell(PoolMessage::CreateThin(volume), &mut host.io()).unwrap();
+                self.volumes.insert(volume, (Oracle::new(BLOCK as usize), host.open(pool, volume)));
             }
             (None, Some(volume)) => {
-                self.settle(machine);
+                self.settle(host);
                 self.volumes.remove(&volume);
-                pool.tell(PoolMessage::Delete(volume), &mut machine.io()).unwrap();
+                pool.tell(PoolMessage::Delete(volume), &mut host.io()).unwrap();
             }
             (None, None) => {}
         }
@@ -264,34 +264,34 @@ impl Workload {
 fn reads_return_written_data_across_snapshots_discards_and_crashes() {
     each_seed(12, |seed| {
         let mut random = SeededRandom::new(seed);
-        let mut machine = SimHost::new(seed, 6 * SIZE);
+        let mut host = SimHost::new(seed, 6 * SIZE);
         let mut users = Workload::default();
         for _ in 0..4 {
-            let pool = machine.pool(PoolOptions::default());
+            let pool = host.pool(PoolOptions::default());
             for (volume, (_, channels)) in &mut users.volumes {
-                *channels = machine.open(&pool, *volume);
+                *channels = host.open(&pool, *volume);
             }
-            users.read_all(&machine);
+            users.read_all(&host);
             for _ in 0..random.below(800) {
                 match random.below(60) {
-                    0 => users.tell(&machine, &pool, &mut random),
-                    1..20 => users.ask(&machine, &mut random),
-                    _ => machine.step(),
+                    0 => users.tell(&host, &pool, &mut random),
+                    1..20 => users.ask(&host, &mut random),
+                    _ => host.step(),
                 }
-                users.hear(&machine);
+                users.collect_completions(&host);
             }
             if random.below(2) == 0 {
-                users.settle(&machine);
-                users.read_all(&machine);
+                users.settle(&host);
+                users.read_all(&host);
             }
-            let nobody: Rc<dyn Channel> = Rc::new(NullChannel);
+            let placeholder: Rc<dyn Channel> = Rc::new(NullChannel);
             for (_, channels) in users.volumes.values_mut() {
-                *channels = [Rc::clone(&nobody), Rc::clone(&nobody)];
+                *channels = [Rc::clone(&placeholder), Rc::clone(&placeholder)];
             }
-            machine.crash();
-            users.asked.clear();
+            host.crash();
+            users.pending.clear();
             users.volumes.values_mut().for_each(|(oracle, _)| oracle.crashed());
-            machine.check();
+            host.check();
         }
     });
 }
@@ -311,126 +311,124 @@ fn write(at: u64, byte: u8, len: u64) -> Request {
 
 #[test]
 fn full_pool_serves_mapped_blocks_and_resumes_after_extension() {
-    let machine = SimHost::new(1, 4 << 16);
+    let host = SimHost::new(1, 4 << 16);
     let pool =
-        machine.pool(PoolOptions { out_of_space_timeout: Duration::from_secs(5), ..PoolOptions::default() });
-    pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
-    let [channel, other] = machine.open(&pool, 1);
-    assert_eq!(machine.ask(&*channel, write(0, 1, 4 << 16)).result, Ok(()));
-    let waits = machine.submit(&*channel, write(4 << 16, 2, 512));
-    (0..2000).for_each(|_| machine.step());
-    assert!(pool.figures().is_full && machine.ended.0.borrow().is_empty());
-    assert_eq!(machine.ask(&*other, write(512, 3, 512)).result, Ok(()));
-    machine.data.resize(5 << 16);
-    (0..2000).for_each(|_| machine.step());
-    let (token, done) = machine.ended.0.borrow_mut().pop().unwrap();
+        host.pool(PoolOptions { out_of_space_timeout: Duration::from_secs(5), ..PoolOptions::default() });
+    pool.tell(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
+    let [channel, other] = host.open(&pool, 1);
+    assert_eq!(host.ask(&*channel, write(0, 1, 4 << 16)).result, Ok(()));
+    let waits = host.submit(&*channel, write(4 << 16, 2, 512));
+    (0..2000).for_each(|_| host.step());
+    assert!(pool.figures().is_full && host.completed.0.borrow().is_empty());
+    assert_eq!(host.ask(&*other, write(512, 3, 512)).result, Ok(()));
+    host.data.resize(5 << 16);
+    (0..2000).for_each(|_| host.step());
+    let (token, done) = host.completed.0.borrow_mut().pop().unwrap();
     assert_eq!((token, done.result, pool.figures().data), (waits, Ok(()), (5, 5)));
     // This time the pool does not grow. The first tick starts the timeout, and a later tick finds it expired.
-    machine.submit(&*other, write(5 << 16, 2, 512));
-    (0..200).for_each(|_| machine.step());
+    host.submit(&*other, write(5 << 16, 2, 512));
+    (0..200).for_each(|_| host.step());
     for second in [10, 14, 15] {
-        assert!(machine.ended.0.borrow().is_empty());
+        assert!(host.completed.0.borrow().is_empty());
         pool.tick(Mono::ZERO + Duration::from_secs(second));
-        (0..200).for_each(|_| machine.step());
+        (0..200).for_each(|_| host.step());
     }
-    let (_, done) = machine.ended.0.borrow_mut().pop().unwrap();
+    let (_, done) = host.completed.0.borrow_mut().pop().unwrap();
     assert_eq!(done.result.unwrap_err().kind, IoErrorKind::NoSpace);
     // Discarded blocks can be reused after an automatic commit.
-    assert_eq!(machine.ask(&*channel, Request::new(Op::Discard, 0, 2 << 16)).result, Ok(()));
-    assert_eq!(machine.ask(&*channel, write(6 << 16, 4, 512)).result, Ok(()));
+    assert_eq!(host.ask(&*channel, Request::new(Op::Discard, 0, 2 << 16)).result, Ok(()));
+    assert_eq!(host.ask(&*channel, write(6 << 16, 4, 512)).result, Ok(()));
     assert_eq!(pool.figures().data, (4, 5));
-    let map = machine.ask(&*channel, Request::new(Op::Map, 0, SIZE)).extents;
+    let map = host.ask(&*channel, Request::new(Op::Map, 0, SIZE)).extents;
     let map: Vec<_> =
         map.iter().map(|extent| (extent.offset >> 16, extent.len >> 16, extent.state)).collect();
     use ExtentState::{Hole, Mapped};
     assert_eq!(map, [(0, 2, Hole), (2, 3, Mapped), (5, 1, Hole), (6, 1, Mapped), (7, 25, Hole)]);
-    machine.ask(&*channel, Request::flush()).result.unwrap();
-    machine.check();
+    host.ask(&*channel, Request::flush()).result.unwrap();
+    host.check();
 }
 
 #[test]
 fn full_pool_without_timeout_fails_writes_immediately() {
-    let machine = SimHost::new(4, 1 << 16);
-    let pool = machine.pool(PoolOptions { out_of_space_timeout: Duration::ZERO, ..PoolOptions::default() });
-    pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
-    let [channel, _] = machine.open(&pool, 1);
-    assert_eq!(machine.ask(&*channel, write(0, 1, 512)).result, Ok(()));
-    assert_eq!(machine.ask(&*channel, write(1 << 16, 1, 512)).result.unwrap_err().kind, IoErrorKind::NoSpace);
+    let host = SimHost::new(4, 1 << 16);
+    let pool = host.pool(PoolOptions { out_of_space_timeout: Duration::ZERO, ..PoolOptions::default() });
+    pool.tell(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
+    let [channel, _] = host.open(&pool, 1);
+    assert_eq!(host.ask(&*channel, write(0, 1, 512)).result, Ok(()));
+    assert_eq!(host.ask(&*channel, write(1 << 16, 1, 512)).result.unwrap_err().kind, IoErrorKind::NoSpace);
     assert!(pool.figures().is_full);
-    machine.data.resize(2 << 16);
-    assert_eq!(machine.ask(&*channel, write(1 << 16, 1, 512)).result, Ok(()));
+    host.data.resize(2 << 16);
+    assert_eq!(host.ask(&*channel, write(1 << 16, 1, 512)).result, Ok(()));
     assert!(!pool.figures().is_full);
 }
 
 #[test]
 fn metadata_write_error_makes_pool_read_only_and_needs_check() {
-    let mut machine = SimHost::new(2, 16 << 16);
-    let pool = machine.pool(PoolOptions::default());
-    pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
-    let [channel, _] = machine.open(&pool, 1);
-    machine.ask(&*channel, write(0, 1, 1 << 16)).result.unwrap();
-    machine.ask(&*channel, Request::flush()).result.unwrap();
-    machine.ask(&*channel, write(1 << 16, 2, 512)).result.unwrap();
-    machine
-        .metadata
+    let mut host = SimHost::new(2, 16 << 16);
+    let pool = host.pool(PoolOptions::default());
+    pool.tell(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
+    let [channel, _] = host.open(&pool, 1);
+    host.ask(&*channel, write(0, 1, 1 << 16)).result.unwrap();
+    host.ask(&*channel, Request::flush()).result.unwrap();
+    host.ask(&*channel, write(1 << 16, 2, 512)).result.unwrap();
+    host.metadata
         .inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
-    assert!(machine.ask(&*channel, Request::flush()).result.is_err());
+    assert!(host.ask(&*channel, Request::flush()).result.is_err());
     assert!(matches!(pool.figures().read_only, Some(ReadOnlyCause::Io(_))));
-    assert!(machine.ask(&*channel, write(2 << 16, 2, 512)).result.is_err());
-    assert_eq!(machine.ask(&*channel, write(0, 3, 512)).result, Ok(()));
+    assert!(host.ask(&*channel, write(2 << 16, 2, 512)).result.is_err());
+    assert_eq!(host.ask(&*channel, write(0, 3, 512)).result, Ok(()));
     drop((channel, pool));
-    machine.crash();
-    machine.check();
-    let pool = machine.pool(PoolOptions::default());
+    host.crash();
+    host.check();
+    let pool = host.pool(PoolOptions::default());
     assert_eq!(pool.figures().read_only, Some(ReadOnlyCause::NeedsCheck));
     assert_eq!(
-        pool.tell(PoolMessage::Delete(1), &mut machine.io()),
+        pool.tell(PoolMessage::Delete(1), &mut host.io()),
         Err(PoolMessageError::ReadOnly(ReadOnlyCause::NeedsCheck))
     );
-    let [channel, _] = machine.open(&pool, 1);
-    let read = machine.ask(&*channel, Request::read(4096, Bufs::from_iter([Buf::zeroed(512)])));
+    let [channel, _] = host.open(&pool, 1);
+    let read = host.ask(&*channel, Request::read(4096, Bufs::from_iter([Buf::zeroed(512)])));
     assert!(read.result.is_ok() && read.bufs[0][..] == [1; 512]);
 }
 
 #[test]
 fn metadata_read_error_fails_request_and_corruption_stops_writes() {
-    let mut machine = SimHost::new(5, 16 << 16);
-    let pool = machine.pool(PoolOptions::default());
-    pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
-    let [channel, _] = machine.open(&pool, 1);
-    machine.ask(&*channel, write(0, 1, 1 << 16)).result.unwrap();
-    machine.ask(&*channel, Request::flush()).result.unwrap();
+    let mut host = SimHost::new(5, 16 << 16);
+    let pool = host.pool(PoolOptions::default());
+    pool.tell(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
+    let [channel, _] = host.open(&pool, 1);
+    host.ask(&*channel, write(0, 1, 1 << 16)).result.unwrap();
+    host.ask(&*channel, Request::flush()).result.unwrap();
     let mappings = pool.read().blocks.superblock.mappings;
     drop((channel, pool));
-    machine.crash();
-    let pool = machine.pool(PoolOptions::default());
-    let [channel, _] = machine.open(&pool, 1);
+    host.crash();
+    let pool = host.pool(PoolOptions::default());
+    let [channel, _] = host.open(&pool, 1);
     let read = || Request::read(0, Bufs::from_iter([Buf::zeroed(512)]));
-    machine
-        .metadata
+    host.metadata
         .inject(Fault::everywhere(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
-    assert_eq!(machine.ask(&*channel, read()).result.unwrap_err().kind, IoErrorKind::Medium);
-    machine.metadata.inject_bit_rot(mappings * BLOCK, 512);
-    assert_eq!(machine.ask(&*channel, read()).result.unwrap_err().kind, IoErrorKind::Medium);
+    assert_eq!(host.ask(&*channel, read()).result.unwrap_err().kind, IoErrorKind::Medium);
+    host.metadata.inject_bit_rot(mappings * BLOCK, 512);
+    assert_eq!(host.ask(&*channel, read()).result.unwrap_err().kind, IoErrorKind::Medium);
     assert!(
         matches!(pool.figures().read_only, Some(ReadOnlyCause::Damaged(damage)) if damage.block == mappings)
     );
-    assert!(machine.ask(&*channel, write(0, 1, 512)).result.is_err());
+    assert!(host.ask(&*channel, write(0, 1, 512)).result.is_err());
 }
 
 #[test]
 fn snapshot_is_refused_while_origin_has_writes_in_flight() {
-    let machine = SimHost::new(3, 16 << 16);
-    let pool = machine.pool(PoolOptions::default());
-    pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
-    let [channel, _] = machine.open(&pool, 1);
-    machine.ask(&*channel, write(0, 1, 1 << 16)).result.unwrap();
-    pool.commit(&mut machine.io()).unwrap();
-    machine.data.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall));
-    machine.submit(&*channel, write(0, 2, 512));
-    let done = pool.tell(PoolMessage::CreateSnap { volume: 2, origin: 1 }, &mut machine.io());
+    let host = SimHost::new(3, 16 << 16);
+    let pool = host.pool(PoolOptions::default());
+    pool.tell(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
+    let [channel, _] = host.open(&pool, 1);
+    host.ask(&*channel, write(0, 1, 1 << 16)).result.unwrap();
+    pool.commit(&mut host.io()).unwrap();
+    host.data.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall));
+    host.submit(&*channel, write(0, 2, 512));
+    let done = pool.tell(PoolMessage::CreateSnap { volume: 2, origin: 1 }, &mut host.io());
     assert_eq!(done, Err(PoolMessageError::Busy(1)));
-    machine.data.clear_all();
-    (0..2000).for_each(|_| machine.step());
-    assert_eq!(pool.tell(PoolMessage::CreateSnap { volume: 2, origin: 1 }, &mut machine.io()), Ok(()));
+    host.data.clear_all();
+    (0..2000).for_each(|_| host.step());
+    assert_eq!(pool.tell(PoolMessage::CreateSnap { volume: 2, origin: 1 }, &mut host.io()), Ok(()));
 }

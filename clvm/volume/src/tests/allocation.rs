@@ -37,10 +37,10 @@ fn step(group: &mut VolumeGroup, change: impl FnOnce(&VolumeGroup, &mut ChangeCo
 }
 
 fn raid(name: &'static str) -> impl Fn(&VolumeGroup, &mut ChangeContext<'_>) -> ChangeResult {
-    move |group, occasion| {
+    move |group, context| {
         let layout = LvLayout::Raid1 { images: 2, region_size: None, is_synced: false };
-        let wish = CreateLv { name: Some(name), layout, ..CreateLv::linear(group, SizeSpec::Extents(6)) };
-        create(group, &wish, occasion)
+        let request = CreateLv { name: Some(name), layout, ..CreateLv::linear(group, SizeSpec::Extents(6)) };
+        create(group, &request, context)
     }
 }
 
@@ -48,11 +48,11 @@ fn raid(name: &'static str) -> impl Fn(&VolumeGroup, &mut ChangeContext<'_>) -> 
 fn extent_allocation_matches_lvm2() {
     let mut group = group(&[63, 63, 63]);
     let choice = PvSelection::all(&group);
-    step(&mut group, |group, occasion| {
+    step(&mut group, |group, context| {
         create(
             group,
             &CreateLv { name: Some("lin"), ..CreateLv::linear(group, SizeSpec::Extents(8)) },
-            occasion,
+            context,
         )
     });
     let snap = CreateSnapshot {
@@ -63,7 +63,7 @@ fn extent_allocation_matches_lvm2() {
         choice: choice.clone(),
         is_read_only: false,
     };
-    step(&mut group, |group, occasion| create_snapshot(group, &snap, occasion));
+    step(&mut group, |group, context| create_snapshot(group, &snap, context));
     step(&mut group, raid("r1"));
     let pool = CreatePool {
         name: Some("pool"),
@@ -74,7 +74,7 @@ fn extent_allocation_matches_lvm2() {
         zero_new_blocks: true,
         choice: choice.clone(),
     };
-    step(&mut group, |group, occasion| create_pool(group, &pool, occasion));
+    step(&mut group, |group, context| create_pool(group, &pool, context));
     step(&mut group, raid("r2"));
     let more = ExtendLv {
         name: "r1",
@@ -84,11 +84,11 @@ fn extent_allocation_matches_lvm2() {
         choice: choice.clone(),
         allocation: None,
     };
-    step(&mut group, |group, occasion| extend(group, &more, occasion));
-    step(&mut group, |group, occasion| add_image(group, "lin", &choice, occasion));
+    step(&mut group, |group, context| extend(group, &more, context));
+    step(&mut group, |group, context| add_image(group, "lin", &choice, context));
     let from = (0, std::iter::once(0..63).collect());
     let away = PvMoveRequest { from, lv: Some("r2"), choice: choice.clone(), allocation: None };
-    step(&mut group, |group, occasion| begin(group, &away, occasion));
+    step(&mut group, |group, context| begin(group, &away, context));
     let mut listed: Vec<String> = group.lvs.iter().map(|lv| format!("{}{}", lv.name, ranges(lv))).collect();
     listed.retain(|line| line.contains(' '));
     listed.sort();

@@ -25,8 +25,8 @@ fn group(extents: &[u64]) -> VolumeGroup {
             end: 2048 + extents * 2048,
         })
         .collect();
-    let wish = CreateGroup { extent_size: 2048, ..CreateGroup::new("vg") };
-    create_group(&wish, &pvs, &mut ChangeContext::new(&mut random, 1, "node1")).unwrap()
+    let request = CreateGroup { extent_size: 2048, ..CreateGroup::new("vg") };
+    create_group(&request, &pvs, &mut ChangeContext::new(&mut random, 1, "node1")).unwrap()
 }
 
 /// Applies a change, with a random seed derived from the group's seqno.

@@ -25,8 +25,8 @@ fn three(extents: &[u64]) -> VolumeGroup {
         ("two", LvLayout::LINEAR),
         ("str", LvLayout::Striped { stripes: 2, stripe_size: 128 }),
     ] {
-        let wish = CreateLv { name: Some(name), layout, ..CreateLv::linear(&group, SizeSpec::Extents(6)) };
-        group = with(&group, |group, occasion| create(group, &wish, occasion)).unwrap();
+        let request = CreateLv { name: Some(name), layout, ..CreateLv::linear(&group, SizeSpec::Extents(6)) };
+        group = with(&group, |group, context| create(group, &request, context)).unwrap();
     }
     group
 }
@@ -34,16 +34,16 @@ fn three(extents: &[u64]) -> VolumeGroup {
 #[test]
 fn leftover_pvmove_volume_from_lvm2_is_removed() {
     let group = three(&[20, 40]);
-    let under_way = with(&group, |group, occasion| begin(group, &all_of(group, 0), occasion)).unwrap();
-    let over = finish(&under_way, "pvmove0").unwrap();
-    let mut empty = under_way.lv("pvmove0").unwrap().clone();
+    let in_progress = with(&group, |group, context| begin(group, &all_of(group, 0), context)).unwrap();
+    let over = finish(&in_progress, "pvmove0").unwrap();
+    let mut empty = in_progress.lv("pvmove0").unwrap().clone();
     empty.flags = Flags::READ.with(&Flags::WRITE);
     empty.segments.iter_mut().for_each(|segment| segment.kind = SegmentKind::Other("error".into()));
-    let (mut left, mut used) = (over.clone(), under_way.clone());
+    let (mut left, mut used) = (over.clone(), in_progress.clone());
     left.lvs.push(empty.clone());
     *used.lv_mut("pvmove0").unwrap() = empty;
     assert_eq!(
-        [&left, &used, &under_way, &over].map(leftover_pvmove_lv),
+        [&left, &used, &in_progress, &over].map(leftover_pvmove_lv),
         [Some("pvmove0"), None, None, None]
     );
     assert_eq!(tidy(&left).unwrap().lvs, over.lvs);
@@ -53,15 +53,15 @@ fn leftover_pvmove_volume_from_lvm2_is_removed() {
 fn pvmove_can_be_finished_or_aborted() {
     // The extents that leave the first PV fit on no other PV in one piece.
     let group = three(&[20, 10, 8, 8]);
-    let under_way = with(&group, |group, occasion| begin(group, &all_of(group, 0), occasion)).unwrap();
-    let [going] = &moves(&under_way)[..] else { panic!("one move") };
+    let in_progress = with(&group, |group, context| begin(group, &all_of(group, 0), context)).unwrap();
+    let [going] = &moves(&in_progress)[..] else { panic!("one move") };
     assert_eq!((going.name.as_str(), going.from, going.extents), ("pvmove0", group.pvs[0].uuid, 15));
-    assert!(["one", "two", "str"].iter().all(|name| under_way.lv(name).unwrap().flags.has(&Flags::LOCKED)));
-    assert!(refusal(remove(&under_way, "one")).starts_with("Can't remove locked"));
+    assert!(["one", "two", "str"].iter().all(|name| in_progress.lv(name).unwrap().flags.has(&Flags::LOCKED)));
+    assert!(refusal(remove(&in_progress, "one")).starts_with("Can't remove locked"));
     // Each segment of an LV maps to exactly one segment of the mirror, as lvm2 requires.
-    let mirrored = volume(&under_way, "pvmove0").unwrap().table;
+    let mirrored = volume(&in_progress, "pvmove0").unwrap().table;
     let names = ["one", "two", "str"];
-    for mapped in names.iter().flat_map(|name| volume(&under_way, name).unwrap().table) {
+    for mapped in names.iter().flat_map(|name| volume(&in_progress, name).unwrap().table) {
         let (on, sectors) = match mapped.target {
             MappingTarget::Linear(on) => (vec![on], mapped.sectors),
             MappingTarget::Striped(_, on) => (on, mapped.sectors / 2),
@@ -76,35 +76,37 @@ fn pvmove_can_be_finished_or_aborted() {
             }
         }
     }
-    let back = abort(&under_way, "pvmove0").unwrap();
+    let back = abort(&in_progress, "pvmove0").unwrap();
     assert_eq!(VolumeGroup { seqno: group.seqno, ..back }, group);
     // An abort does not undo a segment that has already moved.
-    let further = moved(&under_way, "pvmove0", 0).unwrap();
-    assert_eq!((moves(&further)[0].moved, moves(&under_way)[0].moved), (6, 0));
+    let further = moved(&in_progress, "pvmove0", 0).unwrap();
+    assert_eq!((moves(&further)[0].moved, moves(&in_progress)[0].moved), (6, 0));
     assert!(matches!(volume(&further, "pvmove0").unwrap().table[0].target, MappingTarget::Linear(_)));
     let half = abort(&further, "pvmove0").unwrap();
     assert_eq!((half.lv("two"), half.lv("str")), (group.lv("two"), group.lv("str")));
     assert!(!pvs(&half, "one").contains(&group.pvs[0].uuid));
-    let there = finish(&under_way, "pvmove0").unwrap();
-    assert_eq!((ExtentMap::of(&there).used_count(0), there.lvs.len()), (0, 3));
-    assert!(moves(&there).is_empty() && refusal(abort(&there, "pvmove0")).starts_with("Failed to find"));
+    let finished = finish(&in_progress, "pvmove0").unwrap();
+    assert_eq!((ExtentMap::of(&finished).used_count(0), finished.lvs.len()), (0, 3));
+    assert!(
+        moves(&finished).is_empty() && refusal(abort(&finished, "pvmove0")).starts_with("Failed to find")
+    );
 }
 
 #[test]
 fn pvmove_of_range_spanning_two_lvs_moves_only_that_range() {
     let group = three(&[20, 10, 20]);
     let from = (0, std::iter::once(4..8).collect());
-    let wish = PvMoveRequest { from, ..all_of(&group, 0) };
-    let under_way = with(&group, |group, occasion| begin(group, &wish, occasion)).unwrap();
-    let there = finish(&under_way, "pvmove0").unwrap();
-    assert!(ExtentMap::of(&there).free(0, 0..15).into_iter().eq(std::iter::once(4..8)));
-    assert_eq!(there.lv("one").unwrap().segments.len(), 2);
-    let only = PvMoveRequest { lv: Some("two"), ..wish.clone() };
-    let under_way = with(&group, |group, occasion| begin(group, &only, occasion)).unwrap();
-    assert!(!under_way.lv("one").unwrap().flags.has(&Flags::LOCKED));
-    let nothing = PvMoveRequest { from: (2, std::iter::once(0..20).collect()), ..wish };
+    let request = PvMoveRequest { from, ..all_of(&group, 0) };
+    let in_progress = with(&group, |group, context| begin(group, &request, context)).unwrap();
+    let finished = finish(&in_progress, "pvmove0").unwrap();
+    assert!(ExtentMap::of(&finished).free(0, 0..15).into_iter().eq(std::iter::once(4..8)));
+    assert_eq!(finished.lv("one").unwrap().segments.len(), 2);
+    let only = PvMoveRequest { lv: Some("two"), ..request.clone() };
+    let in_progress = with(&group, |group, context| begin(group, &only, context)).unwrap();
+    assert!(!in_progress.lv("one").unwrap().flags.has(&Flags::LOCKED));
+    let nothing = PvMoveRequest { from: (2, std::iter::once(0..20).collect()), ..request };
     assert_eq!(
-        refusal(with(&group, |group, occasion| begin(group, &nothing, occasion))),
+        refusal(with(&group, |group, context| begin(group, &nothing, context))),
         "No data to move for vg."
     );
 }
@@ -113,17 +115,17 @@ fn pvmove_of_range_spanning_two_lvs_moves_only_that_range() {
 fn raid_images_never_share_a_pv() {
     let group = group(&[10, 10, 10]);
     let layout = LvLayout::Raid1 { images: 2, region_size: None, is_synced: false };
-    let wish = CreateLv { name: Some("r"), layout, ..CreateLv::linear(&group, SizeSpec::Extents(6)) };
-    let group = with(&group, |group, occasion| create(group, &wish, occasion)).unwrap();
+    let request = CreateLv { name: Some("r"), layout, ..CreateLv::linear(&group, SizeSpec::Extents(6)) };
+    let group = with(&group, |group, context| create(group, &request, context)).unwrap();
     assert_eq!((pvs(&group, "r_rimage_0").len(), pvs(&group, "r").len()), (1, 2));
-    let under_way = with(&group, |group, occasion| begin(group, &all_of(group, 0), occasion)).unwrap();
-    assert!(refusal(remove(&under_way, "r")).contains("locked"), "a part of it moves");
-    let there = finish(&under_way, "pvmove0").unwrap();
-    assert_eq!(pvs(&there, "r_rimage_0"), [there.pvs[2].uuid]);
-    assert_eq!(pvs(&there, "r_rmeta_0"), [there.pvs[2].uuid]);
+    let in_progress = with(&group, |group, context| begin(group, &all_of(group, 0), context)).unwrap();
+    assert!(refusal(remove(&in_progress, "r")).contains("locked"), "one of its images is being moved");
+    let finished = finish(&in_progress, "pvmove0").unwrap();
+    assert_eq!(pvs(&finished, "r_rimage_0"), [finished.pvs[2].uuid]);
+    assert_eq!(pvs(&finished, "r_rmeta_0"), [finished.pvs[2].uuid]);
     let only_sibling =
         PvMoveRequest { choice: PvSelection::parse(&group, &["/dev/b"]).unwrap(), ..all_of(&group, 0) };
-    let refused = with(&group, |group, occasion| begin(group, &only_sibling, occasion));
+    let refused = with(&group, |group, context| begin(group, &only_sibling, context));
     assert_eq!(refusal(refused), "Insufficient free space: 7 extents needed, but only 0 available");
-    assert!(matches!(there.lv("r").unwrap().segments[0].kind, SegmentKind::Raid(_)));
+    assert!(matches!(finished.lv("r").unwrap().segments[0].kind, SegmentKind::Raid(_)));
 }

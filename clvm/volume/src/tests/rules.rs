@@ -21,14 +21,16 @@ use crate::{ChangeContext, SizeSpec};
 
 fn linear(group: &VolumeGroup, name: &str, extents: u32, on: &[&str]) -> VolumeGroup {
     let choice = PvSelection::parse(group, on).unwrap();
-    let wish = CreateLv { name: Some(name), choice, ..CreateLv::linear(group, SizeSpec::Extents(extents)) };
-    with(group, |group, occasion| create(group, &wish, occasion)).unwrap()
+    let request =
+        CreateLv { name: Some(name), choice, ..CreateLv::linear(group, SizeSpec::Extents(extents)) };
+    with(group, |group, context| create(group, &request, context)).unwrap()
 }
 
 fn snapshot(group: &VolumeGroup, name: &str, origin: &str, extents: u32) -> crate::ChangeResult {
     let (size, choice) = (SizeSpec::Extents(extents), PvSelection::all(group));
-    let wish = CreateSnapshot { name: Some(name), origin, size, chunk_size: 8, choice, is_read_only: false };
-    with(group, |group, occasion| create_snapshot(group, &wish, occasion))
+    let request =
+        CreateSnapshot { name: Some(name), origin, size, chunk_size: 8, choice, is_read_only: false };
+    with(group, |group, context| create_snapshot(group, &request, context))
 }
 
 fn pool(group: &VolumeGroup) -> &ThinPool {
@@ -38,7 +40,7 @@ fn pool(group: &VolumeGroup) -> &ThinPool {
 
 fn with_pool() -> VolumeGroup {
     let group = group(&[40]);
-    let wish = CreatePool {
+    let request = CreatePool {
         name: Some("pool"),
         size: SizeSpec::Extents(20),
         metadata_size: None,
@@ -47,12 +49,12 @@ fn with_pool() -> VolumeGroup {
         zero_new_blocks: true,
         choice: PvSelection::all(&group),
     };
-    with(&group, |group, occasion| create_pool(group, &wish, occasion)).unwrap()
+    with(&group, |group, context| create_pool(group, &request, context)).unwrap()
 }
 
 fn thin(group: &VolumeGroup, name: &str, content: ThinSource<'_>) -> VolumeGroup {
-    let wish = CreateThin { name: Some(name), pool: "pool", content };
-    with(group, |group, occasion| create_thin(group, &wish, occasion)).unwrap()
+    let request = CreateThin { name: Some(name), pool: "pool", content };
+    with(group, |group, context| create_thin(group, &request, context)).unwrap()
 }
 
 #[test]
@@ -70,7 +72,7 @@ fn removing_missing_pv_deletes_no_lv_without_force() {
         refusal(with(&group, |g, o| create(g, &CreateLv::linear(g, SizeSpec::Extents(1)), o)))
             .starts_with("Cannot change VG vg while PVs are missing")
     );
-    assert_eq!(pvs(&group, "here"), [group.pvs[0].uuid], "it can be activated");
+    assert_eq!(pvs(&group, "here"), [group.pvs[0].uuid], "the LV does not need the missing PV");
     let forced = remove_missing(&group, true).unwrap();
     assert_eq!((forced.pvs.len(), forced.lvs.len(), forced.lvs[0].name.as_str()), (2, 1, "here"));
     // An unused missing PV is removed without force, and the LVs keep their extents.
@@ -84,8 +86,8 @@ fn removing_missing_pv_deletes_no_lv_without_force() {
 fn raid_survives_removal_of_missing_pv() {
     let group = group(&[10, 10, 10]);
     let layout = LvLayout::Raid1 { images: 2, region_size: None, is_synced: false };
-    let wish = CreateLv { name: Some("r"), layout, ..CreateLv::linear(&group, SizeSpec::Extents(6)) };
-    let mut group = with(&group, |group, occasion| create(group, &wish, occasion)).unwrap();
+    let request = CreateLv { name: Some("r"), layout, ..CreateLv::linear(&group, SizeSpec::Extents(6)) };
+    let mut group = with(&group, |group, context| create(group, &request, context)).unwrap();
     group.pvs[0].flags.set(&Flags::MISSING, true);
     assert!(remove_missing(&group, false).is_err());
     let forced = remove_missing(&group, true).unwrap();
@@ -98,13 +100,13 @@ fn raid_survives_removal_of_missing_pv() {
 fn raid_images_can_be_added_and_removed() {
     let before = linear(&group(&[10, 10, 10]), "lv", 6, &["/dev/b"]);
     let choice = PvSelection::all(&before);
-    let two = with(&before, |group, occasion| add_image(group, "lv", &choice, occasion)).unwrap();
+    let two = with(&before, |group, context| add_image(group, "lv", &choice, context)).unwrap();
     assert_eq!(two.lvs.len(), 5);
     assert!(two.lv("lv_rimage_1").unwrap().flags.has(&Flags::REBUILD));
-    assert_eq!(pvs(&two, "lv_rimage_0"), [two.pvs[1].uuid], "what was there stays there");
-    let three = with(&two, |group, occasion| add_image(group, "lv", &choice, occasion)).unwrap();
+    assert_eq!(pvs(&two, "lv_rimage_0"), [two.pvs[1].uuid], "the original extents must not move");
+    let three = with(&two, |group, context| add_image(group, "lv", &choice, context)).unwrap();
     assert_eq!(pvs(&three, "lv").len(), 3);
-    assert!(with(&three, |group, occasion| add_image(group, "lv", &choice, occasion)).is_err());
+    assert!(with(&three, |group, context| add_image(group, "lv", &choice, context)).is_err());
     let again = remove_image(&remove_image(&three, "lv", Some(0)).unwrap(), "lv", Some(2)).unwrap();
     assert_eq!(again.lvs, before.lvs);
     // Only the original image has all data so far. If no image is named, an incomplete one is removed.
@@ -118,7 +120,7 @@ fn raid_images_can_be_added_and_removed() {
     assert_eq!(
         pvs(&remove_image(&lost, "lv", None).unwrap(), "lv"),
         [full.pvs[0].uuid],
-        "the missing one goes"
+        "the missing image must be removed"
     );
 }
 
@@ -126,12 +128,12 @@ fn raid_images_can_be_added_and_removed() {
 fn raid_is_repaired_onto_another_pv() {
     let before = linear(&group(&[10, 10, 10]), "lv", 6, &["/dev/b"]);
     let choice = PvSelection::all(&before);
-    let two = with(&before, |group, occasion| add_image(group, "lv", &choice, occasion)).unwrap();
+    let two = with(&before, |group, context| add_image(group, "lv", &choice, context)).unwrap();
     let mut lost = mark_image_rebuilt(&two, "lv_rimage_1").unwrap();
     lost.pvs[1].flags.set(&Flags::MISSING, true);
     let mut count = 0;
-    let repaired = with(&lost, |group, occasion| {
-        let (next, replaced) = repair(group, "lv", &PvSelection::all(group), occasion)?;
+    let repaired = with(&lost, |group, context| {
+        let (next, replaced) = repair(group, "lv", &PvSelection::all(group), context)?;
         count = replaced;
         Ok(next)
     })
@@ -139,7 +141,7 @@ fn raid_is_repaired_onto_another_pv() {
     assert_eq!((count, incomplete_images(&repaired, "lv")), (1, vec![1]));
     assert!(!pvs(&repaired, "lv").contains(&lost.pvs[1].uuid));
     lost.pvs[0].flags.set(&Flags::MISSING, true);
-    let none = with(&lost, |group, occasion| repair(group, "lv", &choice, occasion).map(|(next, _)| next));
+    let none = with(&lost, |group, context| repair(group, "lv", &choice, context).map(|(next, _)| next));
     assert!(matches!(none, Err(crate::VgChangeError::LastImage(_))), "{none:?}");
 }
 
@@ -162,11 +164,11 @@ fn snapshot_limits_and_dependencies_are_enforced() {
     // The store grows no larger than is needed for all blocks of the origin.
     let size = SizeSpec::Extents(30);
     let choice = PvSelection::all(&two);
-    let wish = ExtendLv { name: "snap", size, is_added: true, stripes: None, choice, allocation: None };
+    let request = ExtendLv { name: "snap", size, is_added: true, stripes: None, choice, allocation: None };
     let mut random = base::random::SeededRandom::new(1);
-    let mut occasion = ChangeContext::new(&mut random, 1, "node1");
-    assert_eq!(extend(&two, &wish, &mut occasion).unwrap().lv("snap").unwrap().extents(), 21);
-    assert_eq!(occasion.notices, ["Reached maximum COW size 21.00 MiB (21 extents)."]);
+    let mut context = ChangeContext::new(&mut random, 1, "node1");
+    assert_eq!(extend(&two, &request, &mut context).unwrap().lv("snap").unwrap().extents(), 21);
+    assert_eq!(context.notices, ["Reached maximum COW size 21.00 MiB (21 extents)."]);
     let merging = merge_snapshot(&two, "snap").unwrap();
     assert_eq!(merging.visible(), [true, false, false]);
     assert_eq!(snapshot_merged(&merging, "snap").unwrap().lvs, group.lvs);
@@ -178,10 +180,10 @@ fn snapshot_limits_and_dependencies_are_enforced() {
 fn thin_pool_lags_by_at_most_one_transaction() {
     let empty = with_pool();
     assert_eq!((pool(&empty).transaction_id, empty.lvs.len()), (0, 4));
-    let asked = thin(&empty, "one", ThinSource::New(SizeSpec::Extents(100)));
-    assert_eq!(pool(&asked).transaction_id, 1);
-    assert_eq!(pool(&asked).messages, [ThinMessage::Create("one".to_owned())]);
-    let done = told(&asked, "pool").unwrap();
+    let pending = thin(&empty, "one", ThinSource::New(SizeSpec::Extents(100)));
+    assert_eq!(pool(&pending).transaction_id, 1);
+    assert_eq!(pool(&pending).messages, [ThinMessage::Create("one".to_owned())]);
+    let done = told(&pending, "pool").unwrap();
     let two = told(&thin(&done, "two", ThinSource::Snapshot("one")), "pool").unwrap();
     assert_eq!(two.lv("two").unwrap().extents(), 100);
     let less = remove(&two, "one").unwrap();
@@ -189,9 +191,9 @@ fn thin_pool_lags_by_at_most_one_transaction() {
     let SegmentKind::Thin(left) = &less.lv("two").unwrap().segments[0].kind else { panic!("thin") };
     assert_eq!((left.device_id, &left.origin), (2, &None));
     // A snapshot that the pool has not created yet still needs its origin.
-    let asked = thin(&done, "two", ThinSource::Snapshot("one"));
-    assert!(remove(&asked, "one").is_err() && replace_origin(&asked, "two").is_err());
-    assert!(remove(&asked, "pool").unwrap().lvs.is_empty());
+    let pending = thin(&done, "two", ThinSource::Snapshot("one"));
+    assert!(remove(&pending, "one").is_err() && replace_origin(&pending, "two").is_err());
+    assert!(remove(&pending, "pool").unwrap().lvs.is_empty());
     let three = told(&thin(&two, "three", ThinSource::Snapshot("two")), "pool").unwrap();
     let merged = replace_origin(&three, "two").unwrap();
     assert_eq!(pool(&merged).messages, [ThinMessage::Delete(1)]);
@@ -208,7 +210,7 @@ fn thin_pool_lags_by_at_most_one_transaction() {
         refusal(reduce(&two, "pool", 5, None)),
         "Thin pool volumes pool cannot be reduced in size yet."
     );
-    assert!(remove(&two, "pool").unwrap().lvs.is_empty(), "the spare one goes with the last pool");
+    assert!(remove(&two, "pool").unwrap().lvs.is_empty(), "the spare must be removed with the last pool");
 }
 
 #[test]
@@ -254,7 +256,7 @@ fn extension_honors_allocation_policy() {
     let group = linear(&group, "next", 2, &["/dev/a"]);
     let grow = |allocation| {
         let (size, choice) = (SizeSpec::Extents(5), PvSelection::all(&group));
-        let wish = ExtendLv {
+        let request = ExtendLv {
             name: "lv",
             size,
             is_added: true,
@@ -262,10 +264,11 @@ fn extension_honors_allocation_policy() {
             choice,
             allocation: Some(allocation),
         };
-        with(&group, |group, occasion| extend(group, &wish, occasion))
+        with(&group, |group, context| extend(group, &request, context))
     };
-    let words = "Insufficient suitable contiguous allocatable extents for logical volume lv: 5 more required";
-    assert_eq!(refusal(grow(Allocation::Contiguous)), words);
+    let expected =
+        "Insufficient suitable contiguous allocatable extents for logical volume lv: 5 more required";
+    assert_eq!(refusal(grow(Allocation::Contiguous)), expected);
     assert!(refusal(grow(Allocation::Cling)).ends_with("logical volume lv: 1 more required"));
     assert_eq!(pvs(&grow(Allocation::Normal).unwrap(), "lv").len(), 2);
 }

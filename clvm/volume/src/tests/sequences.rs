@@ -42,7 +42,7 @@ fn places(group: &VolumeGroup) -> BTreeMap<(String, u64), AreaStart> {
 fn step(
     random: &mut SeededRandom,
     group: &VolumeGroup,
-    occasion: &mut ChangeContext<'_>,
+    context: &mut ChangeContext<'_>,
 ) -> (ChangeResult, Option<String>) {
     let names: Vec<&str> = group.lvs.iter().map(|lv| lv.name.as_str()).collect();
     let name = names.get(random.below(names.len().max(1) as u64) as usize).copied().unwrap_or("none");
@@ -55,44 +55,44 @@ fn step(
                 1 => LvLayout::Striped { stripes: 2, stripe_size: 64 },
                 _ => LvLayout::Raid1 { images: 2, region_size: None, is_synced: false },
             };
-            (create(group, &CreateLv { layout, ..CreateLv::linear(group, size) }, occasion), None)
+            (create(group, &CreateLv { layout, ..CreateLv::linear(group, size) }, context), None)
         }
         3..=4 => {
-            let wish = ExtendLv { name, size, is_added: true, stripes: None, choice, allocation: None };
-            (extend(group, &wish, occasion), None)
+            let request = ExtendLv { name, size, is_added: true, stripes: None, choice, allocation: None };
+            (extend(group, &request, context), None)
         }
         5 => (reduce(group, name, extents, Some(0)), None),
         6 => (remove(group, name), Some(name.to_owned())),
         7 => {
-            let wish =
+            let request =
                 CreateSnapshot { name: None, origin: name, size, chunk_size: 8, choice, is_read_only: false };
-            (create_snapshot(group, &wish, occasion), None)
+            (create_snapshot(group, &request, context), None)
         }
         8 => {
             let (metadata_size, discards) = (None, Discards::Passdown);
             let (chunk_size, zero_new_blocks) = (128, false);
-            let wish =
+            let request =
                 CreatePool { name: None, size, metadata_size, chunk_size, discards, zero_new_blocks, choice };
-            (create_pool(group, &wish, occasion), None)
+            (create_pool(group, &request, context), None)
         }
         9 => (
             create_thin(
                 group,
                 &CreateThin { name: None, pool: name, content: ThinSource::New(size) },
-                occasion,
+                context,
             ),
             None,
         ),
         10 => (told(group, name), None),
-        11 => (add_image(group, name, &choice, occasion), Some(name.to_owned())),
+        11 => (add_image(group, name, &choice, context), Some(name.to_owned())),
         12 => (remove_image(group, name, None), Some(name.to_owned())),
         _ => {
             let pv = random.below(group.pvs.len() as u64) as usize;
             let from = (pv, std::iter::once(0..extents * 3).collect());
-            let moving = begin(group, &PvMoveRequest { from, lv: None, choice, allocation: None }, occasion);
+            let moving = begin(group, &PvMoveRequest { from, lv: None, choice, allocation: None }, context);
             let ended = moving.and_then(|moving| {
                 let back = abort(&moving, "pvmove0")?;
-                assert_eq!(back.lvs, group.lvs, "a move that was given up leaves all as it was");
+                assert_eq!(back.lvs, group.lvs, "an aborted move must change nothing");
                 let done = finish(&moving, "pvmove0")?;
                 // A move takes one more commit than the other changes, so adjust the seqno.
                 Ok(VolumeGroup { seqno: group.seqno + 1, ..done })
@@ -110,8 +110,8 @@ fn random_changes_preserve_existing_extent_mappings() {
         let mut now = group(&[40, 30, 20]);
         for number in 0..60 {
             let mut entropy = SeededRandom::new(number);
-            let mut occasion = ChangeContext::new(&mut entropy, 1, "node1");
-            let (change, other) = step(&mut random, &now, &mut occasion);
+            let mut context = ChangeContext::new(&mut entropy, 1, "node1");
+            let (change, other) = step(&mut random, &now, &mut context);
             let Ok(next) = change else {
                 refused += 1;
                 continue;
@@ -119,7 +119,7 @@ fn random_changes_preserve_existing_extent_mappings() {
             made += 1;
             assert_eq!(next.seqno, now.seqno + 1);
             let text = next.print(&CreationInfo::default(), TextFormat::Disk);
-            let (again, _) = VolumeGroup::parse(&text).expect("it can be read");
+            let (again, _) = VolumeGroup::parse(&text).expect("the printed metadata parses");
             assert_eq!(again.print(&CreationInfo::default(), TextFormat::Disk), text);
             let after = places(&next);
             let may_go = |name: &str| {
@@ -140,5 +140,5 @@ fn random_changes_preserve_existing_extent_mappings() {
             now = next;
         }
     });
-    assert!(made > 1000 && refused > 300, "{made} made, {refused} refused");
+    assert!(made > 1000 && refused > 300, "{made} applied, {refused} refused");
 }

@@ -65,16 +65,16 @@ fn option_values_are_parsed_and_validated() {
     let wrong = |section, name, text: &str| kind(section, name).read(text).unwrap_err().to_string();
     assert_eq!(
         wrong(OptionSection::Net, "timeout", "601"),
-        "'601'; a number from 1 to 600 (tenths of a second) is right"
+        "expected a number from 1 to 600 (tenths of a second), found '601'"
     );
     assert_eq!(
         wrong(OptionSection::Disk, "on-io-error", "pass-on"),
-        "'pass-on'; detach, pass_on or call-local-io-error is right; is it pass_on?"
+        "expected detach, pass_on or call-local-io-error, found 'pass-on'; did you mean pass_on?"
     );
     assert_eq!(kind(OptionSection::Net, "protocol").read("b"), Ok(OptionValue::Text("B")));
     assert_eq!(
         wrong(OptionSection::Net, "shared-secret", &"x".repeat(65)),
-        "65 bytes long; at most 64 are right"
+        "expected at most 64 bytes, found 65 bytes"
     );
 }
 
@@ -95,11 +95,11 @@ fn typed_options_begin_with_the_defaults() {
 #[test]
 fn manual_lists_all_ignored_options() {
     let manual = include_str!("../../../../docs/reference/drbd-conf.md");
-    for (names, why) in IGNORED_OPTIONS {
+    for (names, reason) in IGNORED_OPTIONS {
         let all = OptionSection::ALL.map(OptionSection::options);
         let known = |name: &&&str| all.iter().any(|options| options.iter().any(|o| o.name == **name));
         assert_eq!(names.iter().filter(known).count(), names.len(), "{names:?}");
-        let row = format!("| `{}` | {why} |", names.join("`, `"));
+        let row = format!("| `{}` | {reason} |", names.join("`, `"));
         assert!(manual.contains(&row), "docs/reference/drbd-conf.md lacks\n{row}");
     }
 }

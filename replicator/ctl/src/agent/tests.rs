@@ -54,7 +54,7 @@ impl MockNode {
                 self.resource.as_mut().unwrap().volumes[0].state.role = Role::Primary;
             }
             ReplicatorRequest::Device { action: DeviceAction::Secondary, .. } => {
-                assert!(!self.attached, "a device in use would be taken from its users");
+                assert!(!self.attached, "the device must be detached before the demotion");
                 self.resource.as_mut().unwrap().volumes[0].state.role = Role::Secondary;
             }
             ReplicatorRequest::Down { .. } => self.resource = None,
@@ -97,42 +97,42 @@ impl ControlHandler for MockDaemon {
 }
 
 struct AgentFixture {
-    folder: world::TestDir,
-    play: Arc<MockDaemon>,
+    dir: world::TestDir,
+    daemon: Arc<MockDaemon>,
     _server: ControlServer,
 }
 
 impl AgentFixture {
     fn new() -> AgentFixture {
-        let folder = world::TestDir::new();
-        let disk = folder.path("disk");
+        let dir = world::TestDir::new();
+        let disk = dir.path("disk");
         std::fs::File::create(&disk).unwrap().set_len(8 << 20).unwrap();
         let text = format!(
             "global {{ disable-ip-verification; }}\nresource r0 {{ device minor 0; disk {}; meta-disk internal;\n\
              on alice {{ address 10.0.0.1:7789; }} on bob {{ address 10.0.0.2:7789; }} }}\n",
             disk.display()
         );
-        folder.put("etc/drbd.conf", &text);
-        let log = folder.path("scores");
+        dir.put("etc/drbd.conf", &text);
+        let log = dir.path("scores");
         let master = format!("#!/bin/sh\necho \"$*\" >> {}\n", log.display());
         for (name, script) in [("crm_master", master.as_str()), ("crm_resource", "#!/bin/sh\n")] {
-            write_script(&folder.path(&format!("sbin/{name}")), script).unwrap();
+            write_script(&dir.path(&format!("sbin/{name}")), script).unwrap();
         }
         let create =
             ["drbdmeta", "--force", "0", "v08", &disk.display().to_string(), "internal", "create-md"];
-        let made =
-            Terminal::capture(folder.root(), "", |t| crate::drbdmeta::run(&create.map(str::to_owned), t));
-        assert_eq!(made.0, 0, "{}", made.2);
-        let play = Arc::new(MockDaemon(Mutex::default()));
-        let handler = Arc::clone(&play) as Arc<dyn ControlHandler>;
-        let server = ControlServer::bind(&folder.path("run/plinth/control"), handler).unwrap();
-        AgentFixture { folder, play, _server: server }
+        let created =
+            Terminal::capture(dir.root(), "", |t| crate::drbdmeta::run(&create.map(str::to_owned), t));
+        assert_eq!(created.0, 0, "{}", created.2);
+        let daemon = Arc::new(MockDaemon(Mutex::default()));
+        let handler = Arc::clone(&daemon) as Arc<dyn ControlHandler>;
+        let server = ControlServer::bind(&dir.path("run/plinth/control"), handler).unwrap();
+        AgentFixture { dir, daemon, _server: server }
     }
 
     fn call(&self, action: &str, more: &[(&str, &str)]) -> (i32, String) {
-        let file = self.folder.path("etc/drbd.conf").display().to_string();
-        let sbin = self.folder.path("sbin").display().to_string();
-        let (code, _, err) = Terminal::capture(self.folder.root(), "", |t| {
+        let file = self.dir.path("etc/drbd.conf").display().to_string();
+        let sbin = self.dir.path("sbin").display().to_string();
+        let (code, _, err) = Terminal::capture(self.dir.root(), "", |t| {
             let usual = [
                 ("__DRBD_NODE__", "alice"),
                 ("HA_SBIN_DIR", &sbin),
@@ -150,68 +150,72 @@ impl AgentFixture {
     }
 
     fn scores(&self) -> Vec<String> {
-        let text = std::fs::read_to_string(self.folder.path("scores")).unwrap_or_default();
-        let _ = std::fs::remove_file(self.folder.path("scores"));
+        let text = std::fs::read_to_string(self.dir.path("scores")).unwrap_or_default();
+        let _ = std::fs::remove_file(self.dir.path("scores"));
         text.lines().map(str::to_owned).collect()
     }
 }
 
 #[test]
 fn agent_starts_promotes_demotes_and_stops_a_resource() {
-    let stage = AgentFixture::new();
+    let fixture = AgentFixture::new();
     let code = |action| {
-        let (code, err) = stage.call(action, &[]);
+        let (code, err) = fixture.call(action, &[]);
         assert!(err.lines().all(|line| line.contains("__DRBD_NODE__")), "{action}: {err}");
         code
     };
-    let link = stage.folder.path("dev/drbd0");
+    let link = fixture.dir.path("dev/drbd0");
     assert_eq!([code("monitor"), code("validate-all")], [7, 0]);
     assert_eq!([code("start"), code("monitor")], [0, 0]);
-    assert_eq!(stage.scores(), ["-Q -l reboot -v 10000", "-Q -l reboot -v 10000"]);
+    assert_eq!(fixture.scores(), ["-Q -l reboot -v 10000", "-Q -l reboot -v 10000"]);
     assert_eq!([code("promote"), code("monitor")], [0, 8]);
     assert_eq!(std::fs::read_link(&link).unwrap().to_str(), Some("/dev/loop9"));
     assert_eq!([code("demote"), code("monitor")], [0, 0]);
     assert!(!link.is_symlink());
-    stage.scores();
+    fixture.scores();
     // `stop` also works on a primary.
     assert_eq!([code("promote"), code("stop"), code("monitor"), code("stop")], [0, 0, 7, 0]);
-    assert_eq!(stage.scores(), ["-l reboot -D", "-l reboot -D"]);
+    assert_eq!(fixture.scores(), ["-l reboot -D", "-l reboot -D"]);
 }
 
 #[test]
 fn impossible_promotion_fails_immediately() {
-    let stage = AgentFixture::new();
-    assert_eq!(stage.call("promote", &[]).0, 1, "it was not started");
-    assert_eq!(stage.call("start", &[]).0, 0);
-    stage.play.node().refuses = 17;
-    let (code, err) = stage.call("promote", &[]);
-    assert!(code == 1 && err.contains("ocf-exit-reason:no current data can be reached"), "{err}");
-    stage.play.node().refuses = 11;
-    let (code, err) = stage.call("promote", &[("OCF_RESKEY_attach_devices", "false")]);
-    assert!(code == 1 && err.contains("it was not promoted in time"), "{err}");
+    let fixture = AgentFixture::new();
+    assert_eq!(fixture.call("promote", &[]).0, 1, "the resource was not started");
+    assert_eq!(fixture.call("start", &[]).0, 0);
+    fixture.daemon.node().refuses = 17;
+    let (code, err) = fixture.call("promote", &[]);
+    assert!(
+        code == 1
+            && err.contains("ocf-exit-reason:cannot promote this node: no up-to-date data is accessible"),
+        "{err}"
+    );
+    fixture.daemon.node().refuses = 11;
+    let (code, err) = fixture.call("promote", &[("OCF_RESKEY_attach_devices", "false")]);
+    assert!(code == 1 && err.contains("r0: was not promoted in time"), "{err}");
 }
 
 #[test]
 fn invalid_configuration_is_reported() {
-    let stage = AgentFixture::new();
-    for (action, name, value, code, why) in [
-        ("start", "OCF_RESKEY_drbd_resource", "", 6, "drbd_resource is ''"),
+    let fixture = AgentFixture::new();
+    for (action, name, value, code, expected) in [
+        ("start", "OCF_RESKEY_drbd_resource", "", 6, "invalid drbd_resource ''"),
         ("start", "OCF_RESKEY_drbd_resource", "r0;reboot", 6, "letters, digits"),
-        ("start", "OCF_RESKEY_drbd_resource", "r1", 5, "there is no r1 in"),
+        ("start", "OCF_RESKEY_drbd_resource", "r1", 5, "r1 is not defined in"),
         ("start", "OCF_RESKEY_CRM_meta_notify", "false", 6, "notify=true"),
-        ("monitor", "OCF_RESKEY_CRM_meta_clone_max", "3", 6, "clone-max is 3; 2 is the most"),
+        ("monitor", "OCF_RESKEY_CRM_meta_clone_max", "3", 6, "clone-max is 3, but the maximum is 2"),
         ("start", "OCF_RESKEY_CRM_meta_master_max", "2", 6, "allow-two-primaries"),
         ("start", "OCF_RESKEY_require_drbd_module_version_ge", "9.0.0", 5, "8.4.11"),
-        ("start", "OCF_RESKEY_require_drbd_module_version_lt", "x", 6, "8.4.0 would be right"),
-        ("dance", "OCF_RESKEY_wfc_timeout", "0", 3, "there is no action dance"),
+        ("start", "OCF_RESKEY_require_drbd_module_version_lt", "x", 6, "expected a version such as 8.4.0"),
+        ("dance", "OCF_RESKEY_wfc_timeout", "0", 3, "unknown action dance"),
     ] {
-        let said = stage.call(action, &[(name, value)]);
-        assert!(said.0 == code && said.1.contains(why), "{name}={value}: {said:?}");
+        let result = fixture.call(action, &[(name, value)]);
+        assert!(result.0 == code && result.1.contains(expected), "{name}={value}: {result:?}");
     }
     // Pacemaker also probes nodes that do not have the resource.
     let probe = [("OCF_RESKEY_drbd_resource", "r1"), ("OCF_RESKEY_CRM_meta_interval", "0")];
-    assert_eq!(stage.call("monitor", &probe).0, 7);
-    assert!(stage.play.node().requests.is_empty());
+    assert_eq!(fixture.call("monitor", &probe).0, 7);
+    assert!(fixture.daemon.node().requests.is_empty());
 }
 
 #[test]

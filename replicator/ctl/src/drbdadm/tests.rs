@@ -24,8 +24,8 @@ resource q { device minor 1; disk /dev/c; meta-disk /dev/m2[3]; on alice { addre
 
 /// A mock daemon that records requests, and gives a fixed reply.
 struct MockDaemon {
-    asked: Mutex<Vec<ReplicatorRequest>>,
-    answer: Result<ReplicatorReply, Failure>,
+    requests: Mutex<Vec<ReplicatorRequest>>,
+    reply: Result<ReplicatorReply, Failure>,
     /// The daemon's current configuration.
     kept: PersistedConfig,
 }
@@ -43,101 +43,101 @@ impl ControlHandler for MockDaemon {
             api::op::Configuration::NAME => return Ok(json!(self.kept)),
             _ => assert_eq!(op, api::op::Request::NAME),
         }
-        self.asked.lock().unwrap().push(serde_json::from_value(body).unwrap());
-        self.answer.clone().map(|answer| json!(answer))
+        self.requests.lock().unwrap().push(serde_json::from_value(body).unwrap());
+        self.reply.clone().map(|reply| json!(reply))
     }
 }
 
-fn folder() -> world::TestDir {
-    let folder = world::TestDir::new();
-    folder.put("etc/drbd.conf", FILE);
-    folder
+fn dir() -> world::TestDir {
+    let dir = world::TestDir::new();
+    dir.put("etc/drbd.conf", FILE);
+    dir
 }
 
-fn say(folder: &world::TestDir, line: &str) -> (i32, String, String) {
+fn run_drbdadm(dir: &world::TestDir, line: &str) -> (i32, String, String) {
     let args: Vec<String> = std::iter::once("drbdadm").chain(line.split(' ')).map(str::to_owned).collect();
-    let (code, out, err) = Terminal::capture(folder.root(), "", |t| {
+    let (code, out, err) = Terminal::capture(dir.root(), "", |t| {
         t.variables.insert(super::NODE_VARIABLE.into(), "alice".into());
         super::run(&args, t)
     });
-    (code, out, err.replace("drbdadm: __DRBD_NODE__ says that this is alice\n", ""))
+    (code, out, err.replace("drbdadm: using host name alice from __DRBD_NODE__\n", ""))
 }
 
 fn with_node(
     line: &str,
-    answer: Result<ReplicatorReply, Failure>,
+    reply: Result<ReplicatorReply, Failure>,
 ) -> ((i32, String, String), Vec<ReplicatorRequest>) {
-    with(line, answer, PersistedConfig::default())
+    with(line, reply, PersistedConfig::default())
 }
 
 fn with(
     line: &str,
-    answer: Result<ReplicatorReply, Failure>,
-    kept: PersistedConfig,
+    reply: Result<ReplicatorReply, Failure>,
+    config: PersistedConfig,
 ) -> ((i32, String, String), Vec<ReplicatorRequest>) {
-    let folder = folder();
-    let play = Arc::new(MockDaemon { asked: Mutex::default(), answer, kept });
+    let dir = dir();
+    let daemon = Arc::new(MockDaemon { requests: Mutex::default(), reply, kept: config });
     let server =
-        ControlServer::bind(&folder.path("run/plinth/control"), Arc::clone(&play) as Arc<dyn ControlHandler>)
+        ControlServer::bind(&dir.path("run/plinth/control"), Arc::clone(&daemon) as Arc<dyn ControlHandler>)
             .unwrap();
-    let said = say(&folder, line);
+    let output = run_drbdadm(&dir, line);
     drop(server);
-    let asked = std::mem::take(&mut *play.asked.lock().unwrap());
-    (said, asked)
+    let requests = std::mem::take(&mut *daemon.requests.lock().unwrap());
+    (output, requests)
 }
 
-fn done(said: &str) -> Result<ReplicatorReply, Failure> {
-    Ok(ReplicatorReply { code: 0, said: said.into(), complaint: String::new(), absent: false, cause: None })
+fn done(output: &str) -> Result<ReplicatorReply, Failure> {
+    Ok(ReplicatorReply { code: 0, said: output.into(), complaint: String::new(), absent: false, cause: None })
 }
 
 #[test]
 fn each_command_sends_its_requests_to_the_daemon() {
-    let ((code, out, err), asked) = with_node("-v connect --timeout=30 --discard-my-data r", done("ok\n"));
+    let ((code, out, err), requests) = with_node("-v connect --timeout=30 --discard-my-data r", done("ok\n"));
     let printed = "drbdsetup connect r ipv4:10.0.0.1:1 ipv4:10.0.0.2:1 --protocol=B --timeout=30 --discard-my-data\nok\n";
     assert_eq!((code, out.as_str(), err.as_str()), (0, printed, ""));
     let [ReplicatorRequest::Connect { options, discard_my_data: true, tentative: false, peer, .. }] =
-        asked.as_slice()
+        requests.as_slice()
     else {
-        panic!("{asked:?}")
+        panic!("{requests:?}")
     };
     assert_eq!((options.protocol, options.timeout_tenths, peer.ip.as_str()), (Protocol::B, 30, "10.0.0.2"));
-    let (said, asked) = with_node("primary --force r/2 q", done(""));
-    assert_eq!(said, (0, String::new(), String::new()));
+    let (output, requests) = with_node("primary --force r/2 q", done(""));
+    assert_eq!(output, (0, String::new(), String::new()));
     let force = |minor| ReplicatorRequest::Device { minor, action: DeviceAction::Primary { force: true } };
-    assert_eq!(asked, [force(5), force(1)]);
+    assert_eq!(requests, [force(5), force(1)]);
 }
 
 #[test]
 fn daemon_refusal_aborts_the_command() {
-    let answer = |absent| ReplicatorReply {
+    let reply = |absent| ReplicatorReply {
         code: 17,
         said: String::new(),
         complaint: "no data".into(),
         absent,
         cause: None,
     };
-    let ((code, _, err), asked) = with_node("primary all", Ok(answer(false)));
-    let said = "no data\nCommand 'drbdsetup primary 0' terminated with exit code 17\n";
-    assert_eq!((code, err.as_str(), asked.len()), (17, said, 1));
+    let ((code, _, err), requests) = with_node("primary all", Ok(reply(false)));
+    let output = "no data\nCommand 'drbdsetup primary 0' terminated with exit code 17\n";
+    assert_eq!((code, err.as_str(), requests.len()), (17, output, 1));
     // `status` and `down` continue with the other resources after a failure.
     for line in ["status", "down all"] {
-        let ((code, _, err), asked) = with_node(line, Ok(answer(false)));
-        assert_eq!((code, err.matches("exit code 17").count(), asked.len()), (17, 2, 2), "{line}");
+        let ((code, _, err), requests) = with_node(line, Ok(reply(false)));
+        assert_eq!((code, err.matches("exit code 17").count(), requests.len()), (17, 2, 2), "{line}");
     }
     // The command falls back to drbdmeta only if the daemon does not have the disk.
-    assert_eq!(with_node("-m true outdate q", Ok(answer(false))).0.0, 17);
-    assert_eq!(with_node("-m true outdate q", Ok(answer(true))).0.0, 0);
+    assert_eq!(with_node("-m true outdate q", Ok(reply(false))).0.0, 17);
+    assert_eq!(with_node("-m true outdate q", Ok(reply(true))).0.0, 0);
     let none = Err(Failure::new(Failure::UNKNOWN_OP, "this daemon has no operation"));
     let (code, _, err) = with_node("role all", none).0;
     assert_eq!(code, 20);
     assert!(err.starts_with("drbdadm: the node daemon has no replicator"), "{err}");
-    let (code, _, err) = say(&folder(), "down r");
-    assert!(code == 20 && err.contains("no node daemon answers"), "{err}");
+    let (code, _, err) = run_drbdadm(&dir(), "down r");
+    assert!(code == 20 && err.contains("cannot connect to the node daemon"), "{err}");
 }
 
 #[test]
 fn dry_run_prints_the_backend_commands() {
-    let folder = folder();
+    let dir = dir();
     for (line, plan) in [
         (
             "-d attach q",
@@ -149,11 +149,11 @@ fn dry_run_prints_the_backend_commands() {
         ("-ds /x/y role minor-5", "/x/y role 5\n"),
         ("-d fence-peer r", "/bin/sh -c echo\\ \\$DRBD_PEER\\;\\ exit\\ 4\n"),
     ] {
-        assert_eq!(say(&folder, line), (0, plan.to_owned(), String::new()), "{line}");
+        assert_eq!(run_drbdadm(&dir, line), (0, plan.to_owned(), String::new()), "{line}");
     }
-    assert_eq!(say(&folder, "-c nosuch -m true create-md q").0, 20);
-    assert_eq!(say(&folder, "-m true create-md q"), (0, String::new(), String::new()));
-    assert_eq!(say(&folder, "-m false create-md q").0, 1);
+    assert_eq!(run_drbdadm(&dir, "-c nosuch -m true create-md q").0, 20);
+    assert_eq!(run_drbdadm(&dir, "-m true create-md q"), (0, String::new(), String::new()));
+    assert_eq!(run_drbdadm(&dir, "-m false create-md q").0, 1);
 }
 
 /// Returns a resource whose connection is in `state`.
@@ -166,13 +166,13 @@ fn running(name: &str, state: ConnectionState) -> api::ResourceStatus {
 fn adjust_applies_only_differences() {
     // Record all requests, as `up` would make them. `true` stands in for drbdmeta.
     let (_, all) = with_node("-m true adjust all", done(""));
-    let plan = |kept: &[ReplicatorRequest]| {
-        let ((code, out, err), asked) = with(
+    let plan = |config: &[ReplicatorRequest]| {
+        let ((code, out, err), requests) = with(
             "-d adjust all",
             done(""),
-            PersistedConfig { requests: kept.to_vec(), ..PersistedConfig::default() },
+            PersistedConfig { requests: config.to_vec(), ..PersistedConfig::default() },
         );
-        assert_eq!((code, err.as_str(), asked.len()), (0, "", 0));
+        assert_eq!((code, err.as_str(), requests.len()), (0, "", 0));
         out
     };
     assert_eq!(
@@ -205,7 +205,7 @@ fn adjust_applies_only_differences() {
             _ => {}
         }
     }
-    let said = "drbdsetup detach 9
+    let output = "drbdsetup detach 9
 drbdsetup del-minor 9
 drbdsetup detach 0
 drbdmeta 0 v08 /dev/a internal apply-al
@@ -213,29 +213,32 @@ drbdsetup attach 0 /dev/a /dev/a internal --on-io-error=detach
 drbdsetup disk-options 5 --set-defaults
 drbdsetup connect r ";
     let plan = plan(&other);
-    assert!(plan.starts_with(said), "{plan}");
+    assert!(plan.starts_with(output), "{plan}");
 }
 
 #[test]
 fn invalid_commands_and_resource_names_are_rejected() {
-    let folder = folder();
+    let dir = dir();
     for (line, complaint) in [
-        ("up", "up needs the name of a resource, or all"),
-        ("up rr", "there is no rr in "),
-        ("down r/0", "down works on whole resources: r is right"),
-        ("set-gi r", "set-gi works on one volume: r/0 or minor-0 is right"),
-        ("-S up r", "r is not stacked: up without -S is right"),
-        ("attahc r", "there is no command attahc; is it attach?"),
-        ("up --froce r", "there is no option --froce; is it --force?"),
-        ("up --force r", "up has no option --force; drbdadm help up has its options"),
+        ("up", "up needs a resource name, or all"),
+        ("up rr", "rr is not defined in "),
+        ("down r/0", "down applies to whole resources; specify r"),
+        ("set-gi r", "set-gi applies to a single volume; specify one, such as r/0 or minor-0"),
+        ("-S up r", "r is not a stacked resource; use up without -S"),
+        ("attahc r", "unknown command attahc; did you mean attach?"),
+        ("up --froce r", "unknown option --froce; did you mean --force?"),
+        ("up --force r", "up has no option --force; see drbdadm help up"),
         (
             "connect --timeout=601 r",
-            "--timeout is '601'; a number from 1 to 600 (tenths of a second) is right",
+            "invalid value for --timeout: expected a number from 1 to 600 (tenths of a second), found '601'",
         ),
-        ("-t x up r", "-t is for dump and sh-nop"),
-        ("proxy-up r", "proxy-up: DRBD Proxy is a product of its own; drbd-proxy-ctl works on it"),
+        ("-t x up r", "-t is only valid with dump and sh-nop"),
+        (
+            "proxy-up r",
+            "proxy-up is not supported: DRBD Proxy is a separate product; manage it with drbd-proxy-ctl",
+        ),
     ] {
-        let (code, out, err) = say(&folder, line);
+        let (code, out, err) = run_drbdadm(&dir, line);
         assert!(
             code == 1 && out.is_empty() && err.starts_with(&format!("drbdadm: {complaint}")),
             "{line}: {err}"
@@ -245,61 +248,61 @@ fn invalid_commands_and_resource_names_are_rejected() {
 
 #[test]
 fn config_files_are_read_in_drbd_order() {
-    let folder = folder();
-    folder.put("etc/drbd-84.conf", "global { usage-count no; } include \"/etc/x/*.res\"; include y;");
-    folder.put("etc/y", "resource y { }");
-    folder.put("etc/x/b.res", "resource b { }");
-    folder.put("etc/x/a.res", "resource a { }");
-    let (code, out, _) = say(&folder, "dump-xml");
+    let dir = dir();
+    dir.put("etc/drbd-84.conf", "global { usage-count no; } include \"/etc/x/*.res\"; include y;");
+    dir.put("etc/y", "resource y { }");
+    dir.put("etc/x/b.res", "resource b { }");
+    dir.put("etc/x/a.res", "resource a { }");
+    let (code, out, _) = run_drbdadm(&dir, "dump-xml");
     let names: Vec<_> =
         out.lines().filter_map(|l| l.trim().strip_prefix("<resource name=\"")?.split('"').next()).collect();
     assert_eq!((code, names), (0, vec!["a", "b", "y"]));
-    folder.put("etc/x/c.res", "resource c { }\nresource a { };");
-    let (code, _, err) = say(&folder, "sh-nop");
+    dir.put("etc/x/c.res", "resource c { }\nresource a { };");
+    let (code, _, err) = run_drbdadm(&dir, "sh-nop");
     assert_eq!((code, err.lines().count()), (10, 2), "{err}");
 }
 
 #[test]
 fn help_and_version_output_are_complete() {
-    let folder = folder();
-    let (all, hidden) = (say(&folder, "--help").1, say(&folder, "hidden-commands").1);
+    let dir = dir();
+    let (all, hidden) = (run_drbdadm(&dir, "--help").1, run_drbdadm(&dir, "hidden-commands").1);
     for command in COMMANDS {
         let line = format!("\n  {:<22} {}\n", command.name, command.about);
         assert!(all.contains(&line) != hidden.contains(&line), "{}", command.name);
-        let (code, text, _) = say(&folder, &format!("help {}", command.name));
+        let (code, text, _) = run_drbdadm(&dir, &format!("help {}", command.name));
         assert!(code == 0 && text.contains(command.about), "{}", command.name);
     }
-    assert!(say(&folder, "--version").1.contains("\nDRBD_KERNEL_VERSION_CODE=0x08040b\n"));
-    assert!(say(&folder, "attach --help").1.contains("--resync-rate=..."));
+    assert!(run_drbdadm(&dir, "--version").1.contains("\nDRBD_KERNEL_VERSION_CODE=0x08040b\n"));
+    assert!(run_drbdadm(&dir, "attach --help").1.contains("--resync-rate=..."));
 }
 
 #[test]
 fn handler_receives_its_event_and_returns_its_exit_code() {
     // The handler prints to the process's own streams, so only its exit code is visible here.
-    assert_eq!(say(&folder(), "fence-peer r"), (4, String::new(), String::new()));
-    assert_eq!(say(&folder(), "unfence-peer r").0, 0);
+    assert_eq!(run_drbdadm(&dir(), "fence-peer r"), (4, String::new(), String::new()));
+    assert_eq!(run_drbdadm(&dir(), "unfence-peer r").0, 0);
     // The daemon must be able to distinguish a handler's exit code from a handler that did not run.
-    let node_asks = |folder: &world::TestDir, line: &str| {
+    let run_as_daemon = |dir: &world::TestDir, line: &str| {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
-        let (code, _, err) = Terminal::capture(folder.root(), "", |t| {
+        let (code, _, err) = Terminal::capture(dir.root(), "", |t| {
             t.variables.insert(super::NODE_VARIABLE.into(), "alice".into());
             t.variables.insert(handler::NODE_CALLER_VARIABLE.into(), "yes".into());
             super::run(&args, t)
         });
         (code, err)
     };
-    assert_eq!(node_asks(&folder(), "drbdadm fence-peer minor-1").0, 4);
-    let folder = folder();
-    folder.put("etc/drbd.conf", "resource r { tpyo; }");
-    let (code, err) = node_asks(&folder, "drbdadm before-resync-source minor-1");
+    assert_eq!(run_as_daemon(&dir(), "drbdadm fence-peer minor-1").0, 4);
+    let dir = dir();
+    dir.put("etc/drbd.conf", "resource r { tpyo; }");
+    let (code, err) = run_as_daemon(&dir, "drbdadm before-resync-source minor-1");
     assert!(code == handler::EXIT_HANDLER_NOT_RUN && err.contains("drbd.conf:1"), "{code}: {err}");
     // A device that was created from another configuration file.
-    folder.put("etc/other.conf", FILE);
-    let other = folder.root().join("etc/other.conf");
-    super::config_files::record_device_config(folder.root(), 1, other.to_str()).unwrap();
-    assert_eq!(node_asks(&folder, "drbdadm fence-peer minor-1").0, 4);
-    super::config_files::record_device_config(folder.root(), 1, None).unwrap();
-    assert_eq!(node_asks(&folder, "drbdadm fence-peer minor-1").0, handler::EXIT_HANDLER_NOT_RUN);
+    dir.put("etc/other.conf", FILE);
+    let other = dir.root().join("etc/other.conf");
+    super::config_files::record_device_config(dir.root(), 1, other.to_str()).unwrap();
+    assert_eq!(run_as_daemon(&dir, "drbdadm fence-peer minor-1").0, 4);
+    super::config_files::record_device_config(dir.root(), 1, None).unwrap();
+    assert_eq!(run_as_daemon(&dir, "drbdadm fence-peer minor-1").0, handler::EXIT_HANDLER_NOT_RUN);
 }
 
 #[test]
@@ -323,25 +326,25 @@ fn command_line_options_are_parsed() {
     assert!(
         read("drbdadm -c").is_err() && read("drbdadm -x").is_err() && read("drbdadm --stacked=1 up").is_err()
     );
-    assert!(read("drbdadm connect --s x r").unwrap_err().starts_with("--s may be"));
+    assert!(read("drbdadm connect --s x r").unwrap_err().starts_with("ambiguous option --s: could be"));
 }
 
 #[test]
 fn failed_disk_does_not_block_other_resources_and_devices() {
     let brought_up = |command: &str| {
-        let folder = folder();
+        let dir = dir();
         // A fake drbdmeta that fails for the disk of minor 5.
-        folder.put("meta", "#!/bin/sh\n[ $1 != 5 ]\n");
-        let program = folder.path("meta");
+        dir.put("meta", "#!/bin/sh\n[ $1 != 5 ]\n");
+        let program = dir.path("meta");
         std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-        let ((code, ..), asked) = with_node(&format!("-m {} {command} all", program.display()), done(""));
+        let ((code, ..), requests) = with_node(&format!("-m {} {command} all", program.display()), done(""));
         assert_eq!(code, 1);
         let name = |request: ReplicatorRequest| match request {
             ReplicatorRequest::Attach { minor, .. } => Some(minor.to_string()),
             ReplicatorRequest::Connect { resource, .. } => Some(resource),
             _ => None,
         };
-        asked.into_iter().filter_map(name).collect::<Vec<_>>()
+        requests.into_iter().filter_map(name).collect::<Vec<_>>()
     };
     assert_eq!(brought_up("adjust"), ["0", "1", "r", "q"]);
     assert_eq!(brought_up("up"), ["0", "1", "q"]);
@@ -350,8 +353,8 @@ fn failed_disk_does_not_block_other_resources_and_devices() {
 #[test]
 fn each_accepted_option_changes_what_is_done() {
     use replicator_conf::options::{OptionKind, OptionSection};
-    let folder = folder();
-    let configuration = super::config_files::read(folder.root(), None, &[])
+    let dir = dir();
+    let configuration = super::config_files::read(dir.root(), None, &[])
         .unwrap()
         .unwrap()
         .configuration
@@ -389,16 +392,16 @@ fn each_accepted_option_changes_what_is_done() {
 
 #[test]
 fn backend_options_after_double_dash_are_validated() {
-    let folder = folder();
+    let dir = dir();
     for (line, complaint) in [
         ("-d -- --dry-run connect q", "connect has no option --dry-run"),
         ("-d -- --al-stripes=2 resize q", "resize has no option --al-stripes=2"),
         ("-d -W -D connect q", "connect has no option -D"),
         ("-d primary --force=false q", "invalid value \"false\" for --force"),
     ] {
-        let (code, out, err) = say(&folder, line);
+        let (code, out, err) = run_drbdadm(&dir, line);
         assert!(code == 1 && out.is_empty() && err.contains(complaint), "{line}: {err}");
     }
-    assert_eq!(say(&folder, "-d -- -o primary q").1, "drbdsetup primary 1 --force\n");
-    assert_eq!(say(&folder, "-d -- --sta 1M verify q").1, "drbdsetup verify 1 --start=1M\n");
+    assert_eq!(run_drbdadm(&dir, "-d -- -o primary q").1, "drbdsetup primary 1 --force\n");
+    assert_eq!(run_drbdadm(&dir, "-d -- --sta 1M verify q").1, "drbdsetup verify 1 --start=1M\n");
 }

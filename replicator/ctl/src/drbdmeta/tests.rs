@@ -33,7 +33,7 @@ impl ImageFixture {
         self.typed(line, "")
     }
 
-    fn said(&self, line: &str) -> String {
+    fn stdout_of(&self, line: &str) -> String {
         let (code, out, err) = self.run(line);
         assert_eq!(code, 0, "{line}: {err}");
         out
@@ -42,71 +42,74 @@ impl ImageFixture {
 
 #[test]
 fn metadata_is_created_and_destroyed_only_after_confirmation() {
-    let bench = ImageFixture::new(64 << 20);
-    assert!(bench.said("create-md").ends_with("New drbd meta data block successfully created.\n"));
-    assert_eq!(bench.said("dstate"), "Inconsistent\n");
-    assert_eq!(bench.typed("set-gi 5:6:7:8:1:1", "yes\n").0, 0);
+    let fixture = ImageFixture::new(64 << 20);
+    assert!(fixture.stdout_of("create-md").ends_with("New drbd meta data block successfully created.\n"));
+    assert_eq!(fixture.stdout_of("dstate"), "Inconsistent\n");
+    assert_eq!(fixture.typed("set-gi 5:6:7:8:1:1", "yes\n").0, 0);
     let generation = "0000000000000005:0000000000000006:0000000000000007:0000000000000008:1:1:0:0:0:0:0\n";
     for (line, typed) in [("create-md", "no\n"), ("create-md", ""), ("wipe-md", "y\n"), ("set-gi 9", "\n")] {
-        assert_eq!(bench.typed(line, typed).0, 1, "{line}");
-        assert_eq!(bench.said("get-gi"), generation);
+        assert_eq!(fixture.typed(line, typed).0, 1, "{line}");
+        assert_eq!(fixture.stdout_of("get-gi"), generation);
     }
-    assert!(bench.said("show-gi").contains("\nflags: Secondary, StandAlone, UpToDate\nmeta-data: clean\n"));
-    assert_eq!(bench.typed("wipe-md", "yes\n").0, 0);
-    let (code, out, err) = bench.run("get-gi");
+    assert!(
+        fixture.stdout_of("show-gi").contains("\nflags: Secondary, StandAlone, UpToDate\nmeta-data: clean\n")
+    );
+    assert_eq!(fixture.typed("wipe-md", "yes\n").0, 0);
+    let (code, out, err) = fixture.run("get-gi");
     assert_eq!((code, out.as_str()), (1, ""));
     assert!(err.contains("no valid metadata"), "{err}");
 }
 
 #[test]
 fn create_md_preserves_divergence_snapshot_uuids() {
-    let bench = ImageFixture::new(64 << 20);
-    bench.said("create-md");
+    let fixture = ImageFixture::new(64 << 20);
+    fixture.stdout_of("create-md");
     let layout = MetadataLayout::new(MetadataLocation::Internal, 64 << 20, LogStripes::default()).unwrap();
     let named = Superblock { device_uuid: 0xd, snapshot_uuid: 0x5, ..Superblock::default() };
-    let file = File::options().read(true).write(true).open(&bench.disk).unwrap();
+    let file = File::options().read(true).write(true).open(&fixture.disk).unwrap();
     file.write_all_at(&named.encode(&layout), layout.superblock).unwrap();
-    let dump = bench.dir.path().join("dump");
-    fs::write(&dump, bench.said("dump-md").replace("0x000000000000000D", "0x0000000000000000")).unwrap();
+    let dump = fixture.dir.path().join("dump");
+    fs::write(&dump, fixture.stdout_of("dump-md").replace("0x000000000000000D", "0x0000000000000000"))
+        .unwrap();
     for line in ["--force create-md", &format!("--force restore-md {}", dump.display())] {
-        bench.said(line);
+        fixture.stdout_of(line);
         let mut block = [0; 4096];
         file.read_exact_at(&mut block, layout.superblock).unwrap();
         let (found, _) = Superblock::decode(&block, MetadataLocation::Internal, 64 << 20).unwrap();
         assert_eq!((found.device_uuid, found.snapshot_uuid), (0xd, 0x5), "{line}");
     }
-    let (_, _, asked) = bench.typed("wipe-md", "no\n");
-    assert!(asked.contains("This disk has kept versions"), "{asked}");
+    let (_, _, prompt) = fixture.typed("wipe-md", "no\n");
+    assert!(prompt.contains("This disk has divergence snapshots"), "{prompt}");
 }
 
 #[test]
 fn existing_data_is_not_overwritten_without_confirmation() {
-    let bench = ImageFixture::new(64 << 20);
-    fs::OpenOptions::new().write(true).open(&bench.disk).unwrap();
+    let fixture = ImageFixture::new(64 << 20);
+    fs::OpenOptions::new().write(true).open(&fixture.disk).unwrap();
     let mut begin = vec![0; 66000];
     begin.push(1);
     let write = |begin: &[u8]| {
-        fs::write(&bench.disk, begin).unwrap();
-        File::options().write(true).open(&bench.disk).unwrap().set_len(64 << 20).unwrap();
+        fs::write(&fixture.disk, begin).unwrap();
+        File::options().write(true).open(&fixture.disk).unwrap().set_len(64 << 20).unwrap();
     };
     write(&begin);
-    assert_eq!(bench.run("create-md").0, 1);
-    assert!(fs::read(&bench.disk).unwrap()[66001..].iter().all(|&b| b == 0));
+    assert_eq!(fixture.run("create-md").0, 1);
+    assert!(fs::read(&fixture.disk).unwrap()[66001..].iter().all(|&b| b == 0));
     begin[4086..4096].copy_from_slice(b"SWAPSPACE2");
     write(&begin);
-    let (code, _, err) = bench.run("--force create-md");
+    let (code, _, err) = fixture.run("--force create-md");
     assert_eq!(code, 40, "{err}");
-    assert!(fs::read(&bench.disk).unwrap()[66001..].iter().all(|&b| b == 0));
+    assert!(fs::read(&fixture.disk).unwrap()[66001..].iter().all(|&b| b == 0));
 }
 
 #[test]
 fn a_device_in_use_is_refused() {
-    let bench = ImageFixture::new(64 << 20);
-    bench.said("create-md");
-    let user = File::open(&bench.disk).unwrap();
+    let fixture = ImageFixture::new(64 << 20);
+    fixture.stdout_of("create-md");
+    let user = File::open(&fixture.disk).unwrap();
     rustix::fs::flock(&user, rustix::fs::FlockOperation::LockExclusive).unwrap();
     for line in ["--force create-md", "get-gi", "--force apply-al"] {
-        let (code, _, err) = bench.run(line);
+        let (code, _, err) = fixture.run(line);
         assert_eq!(code, 20);
         assert!(err.contains("in use"), "{err}");
     }
@@ -114,33 +117,33 @@ fn a_device_in_use_is_refused() {
 
 #[test]
 fn restoring_an_invalid_dump_changes_nothing() {
-    let bench = ImageFixture::new(64 << 20);
-    bench.said("create-md");
-    bench.typed("set-gi 5", "yes\n");
-    let dump = bench.dir.path().join("dump");
-    let text = bench.said("dump-md");
+    let fixture = ImageFixture::new(64 << 20);
+    fixture.stdout_of("create-md");
+    fixture.typed("set-gi 5", "yes\n");
+    let dump = fixture.dir.path().join("dump");
+    let text = fixture.stdout_of("dump-md");
     assert!(text.contains("flags 0x00000080;"));
     let line = format!("--force restore-md {}", dump.display());
     for (bad, code) in
         [(text.replace("bm {", "bm "), 10), (text.replace("}\n# bits", "# bits"), 10), (String::new(), 10)]
     {
         fs::write(&dump, bad).unwrap();
-        assert_eq!(bench.run(&line).0, code);
-        assert!(bench.said("get-gi").starts_with("0000000000000005:"));
+        assert_eq!(fixture.run(&line).0, code);
+        assert!(fixture.stdout_of("get-gi").starts_with("0000000000000005:"));
     }
     fs::write(&dump, text.replace("0x0000000000000005", "0x00000000000000AA")).unwrap();
     assert_eq!(
-        bench.said(&line.replace("--force restore", "verify").replace("-md", "-dump")),
+        fixture.stdout_of(&line.replace("--force restore", "verify").replace("-md", "-dump")),
         "input file parsed ok\n"
     );
-    assert_eq!(bench.said(&line), "Successfully restored meta data\n");
-    assert!(bench.said("get-gi").starts_with("00000000000000AA:"));
+    assert_eq!(fixture.stdout_of(&line), "Successfully restored meta data\n");
+    assert!(fixture.stdout_of("get-gi").starts_with("00000000000000AA:"));
 }
 
 #[test]
 fn metadata_of_a_grown_file_is_found_by_its_previous_size() {
-    let bench = ImageFixture::new(120 << 20);
-    bench.said("create-md");
+    let fixture = ImageFixture::new(120 << 20);
+    fixture.stdout_of("create-md");
     // Write the metadata that a killed node would leave.
     let layout = MetadataLayout::new(MetadataLocation::Internal, 120 << 20, LogStripes::default()).unwrap();
     let superblock = Superblock {
@@ -149,42 +152,44 @@ fn metadata_of_a_grown_file_is_found_by_its_previous_size() {
         is_attached: true,
         ..Superblock::default()
     };
-    let file = File::options().write(true).open(&bench.disk).unwrap();
+    let file = File::options().write(true).open(&fixture.disk).unwrap();
     file.write_all_at(&superblock.encode(&layout), layout.superblock).unwrap();
     file.set_len(2 << 30).unwrap();
-    let (code, _, err) = bench.run("get-gi");
+    let (code, _, err) = fixture.run("get-gi");
     assert!(code == 1 && err.contains("check-resize"), "{err}");
-    assert!(bench.said("dump-md").contains("### The device has grown from 125829120 to 2147483648 bytes."));
-    assert_eq!(bench.run("create-md").0, 1, "they would be forgotten");
-    assert_eq!(bench.said("check-resize"), "Internal drbd meta data successfully moved.\n");
-    assert_eq!(bench.said("dstate"), "Outdated\n");
-    assert_eq!(bench.said("check-resize"), "");
+    assert!(
+        fixture.stdout_of("dump-md").contains("### The device has grown from 125829120 to 2147483648 bytes.")
+    );
+    assert_eq!(fixture.run("create-md").0, 1, "the metadata at the former end would be lost");
+    assert_eq!(fixture.stdout_of("check-resize"), "Internal drbd meta data successfully moved.\n");
+    assert_eq!(fixture.stdout_of("dstate"), "Outdated\n");
+    assert_eq!(fixture.stdout_of("check-resize"), "");
 }
 
 #[test]
 fn metadata_of_a_grown_file_is_found_by_size_the_daemon_recorded() {
-    let bench = ImageFixture::new(64 << 20);
-    bench.said("create-md");
-    let disk = bench.disk.to_str().unwrap();
-    fs::remove_file(bench.dir.path().join("var/lib/drbd/drbd-minor-0.lkbd")).unwrap();
+    let fixture = ImageFixture::new(64 << 20);
+    fixture.stdout_of("create-md");
+    let disk = fixture.disk.to_str().unwrap();
+    fs::remove_file(fixture.dir.path().join("var/lib/drbd/drbd-minor-0.lkbd")).unwrap();
     File::options().write(true).open(disk).unwrap().set_len(96 << 20).unwrap();
-    assert_eq!(bench.run("get-gi").0, 1);
-    crate::save_last_known_size(&Root::new(bench.dir.path()), 0, disk, 64 << 20).unwrap();
-    assert_eq!(bench.said("check-resize"), "Internal drbd meta data successfully moved.\n");
-    assert!(bench.said("get-gi").contains(':'));
+    assert_eq!(fixture.run("get-gi").0, 1);
+    crate::save_last_known_size(&Root::new(fixture.dir.path()), 0, disk, 64 << 20).unwrap();
+    assert_eq!(fixture.stdout_of("check-resize"), "Internal drbd meta data successfully moved.\n");
+    assert!(fixture.stdout_of("get-gi").contains(':'));
 }
 
 #[test]
 fn invalid_arguments_are_reported_with_exit_codes() {
-    let bench = ImageFixture::new(64 << 20);
+    let fixture = ImageFixture::new(64 << 20);
     for (line, code, part) in [
         ("crate-md", 20, "did you mean create-md?"),
         ("set-gi", 10, "needs an argument"),
-        ("get-gi --al-stripes 2", 20, "takes no --al-stripes"),
+        ("get-gi --al-stripes 2", 20, "does not accept --al-stripes"),
         ("create-md --al-stripes 2 --al-stripe-size-kB 12", 10, "too small"),
-        ("create-md --peer-max-bio-size 2M", 10, "at most 1048576"),
+        ("create-md --peer-max-bio-size 2M", 10, "the maximum is 1048576"),
     ] {
-        let (ended, _, err) = bench.run(line);
-        assert!(ended == code && err.contains(part), "{line}: {ended} {err}");
+        let (exit_code, _, err) = fixture.run(line);
+        assert!(exit_code == code && err.contains(part), "{line}: {exit_code} {err}");
     }
 }

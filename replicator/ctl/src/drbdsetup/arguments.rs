@@ -193,18 +193,21 @@ mod tests {
     #[test]
     fn invalid_command_lines_are_rejected_with_a_reason() {
         for (line, reason) in [
-            ("primry 0", "there is no command primry; is it primary?"),
+            ("primry 0", "unknown command primry; did you mean primary?"),
             ("primary", "Missing argument 'minor'"),
             ("primary 0 1 2", "Excess arguments: 1 2"),
-            ("primary 0 --froce", "primary has no option --froce; is it --force?"),
-            ("primary 0 -x", "there is no option -x; drbdsetup help primary has all"),
-            ("attach 0 a b internal --c-", "--c- may be --c-plan-ahead, --c-delay-target, "),
+            ("primary 0 --froce", "primary has no option --froce; did you mean --force?"),
+            ("primary 0 -x", "unknown option -x; see drbdsetup help primary"),
+            (
+                "attach 0 a b internal --c-",
+                "ambiguous option --c-: could be --c-plan-ahead, --c-delay-target, ",
+            ),
             (
                 "attach 0 a b internal --al-extents=3",
-                "Option --al-extents: invalid argument '3': it is '3'; a number",
+                "Option --al-extents: invalid argument '3': expected a number",
             ),
-            ("status --verbose=1", "--verbose stands alone, without ="),
-            ("wait-connect 0 --wfc-timeout", "--wfc-timeout needs something behind it"),
+            ("status --verbose=1", "--verbose does not take a value"),
+            ("wait-connect 0 --wfc-timeout", "--wfc-timeout needs a value"),
         ] {
             let message = read(line).unwrap_err().to_string();
             assert!(message.starts_with(reason), "{line}: {message}");

@@ -55,7 +55,7 @@ impl ControlHandler for MockDaemon {
                 assert_eq!(
                     serde_json::from_value::<EventsRequest>(body).unwrap().next,
                     None,
-                    "asked to wait"
+                    "the command must not wait for events"
                 );
                 json!(EventBatch {
                     next: 7,
@@ -114,20 +114,20 @@ fn resource(state: ConnectionState) -> ResourceStatus {
     }
 }
 
-fn say(
+fn run_drbdsetup(
     line: &str,
     answer: ReplicatorReply,
     state: ConnectionState,
 ) -> ((i32, String, String), Vec<ReplicatorRequest>) {
-    let folder = world::TestDir::new();
-    let play = Arc::new(MockDaemon { asked: Mutex::default(), answer, all: vec![resource(state)] });
-    let socket = folder.path("run/plinth/control");
-    let server = ControlServer::bind(&socket, Arc::clone(&play) as Arc<dyn ControlHandler>).unwrap();
+    let dir = world::TestDir::new();
+    let daemon = Arc::new(MockDaemon { asked: Mutex::default(), answer, all: vec![resource(state)] });
+    let socket = dir.path("run/plinth/control");
+    let server = ControlServer::bind(&socket, Arc::clone(&daemon) as Arc<dyn ControlHandler>).unwrap();
     let args: Vec<String> = std::iter::once("drbdsetup").chain(line.split(' ')).map(str::to_owned).collect();
-    let said = Terminal::capture(folder.root(), "", |t| super::run(&args, t));
+    let said = Terminal::capture(dir.root(), "", |t| super::run(&args, t));
     drop(server);
-    let asked = std::mem::take(&mut *play.asked.lock().unwrap());
-    (said, asked)
+    let requests = std::mem::take(&mut *daemon.asked.lock().unwrap());
+    (said, requests)
 }
 
 fn answer(code: u8, complaint: &str, absent: bool) -> ReplicatorReply {
@@ -135,9 +135,10 @@ fn answer(code: u8, complaint: &str, absent: bool) -> ReplicatorReply {
 }
 
 fn asked(line: &str) -> ReplicatorRequest {
-    let ((code, out, err), mut asked) = say(line, answer(0, "", false), ConnectionState::WFConnection);
-    assert_eq!((code, out.as_str(), err.as_str(), asked.len()), (0, "", "", 1), "{line}");
-    asked.remove(0)
+    let ((code, out, err), mut requests) =
+        run_drbdsetup(line, answer(0, "", false), ConnectionState::WFConnection);
+    assert_eq!((code, out.as_str(), err.as_str(), requests.len()), (0, "", "", 1), "{line}");
+    requests.remove(0)
 }
 
 #[test]
@@ -196,7 +197,7 @@ fn each_command_maps_to_its_request() {
 
 #[test]
 fn errors_use_drbd_messages_and_exit_codes() {
-    let said = |line, answer| say(line, answer, ConnectionState::Connected).0;
+    let said = |line, answer| run_drbdsetup(line, answer, ConnectionState::Connected).0;
     let refused = answer(17, "0: State change failed: (-2) Need access to UpToDate data\n", false);
     let text = "0: State change failed: (-2) Need access to UpToDate data\n".to_owned();
     assert_eq!(said("primary 0", refused), (17, String::new(), text));
@@ -209,14 +210,15 @@ fn errors_use_drbd_messages_and_exit_codes() {
     let (code, _, err) = Terminal::capture(&base::Root::new("/nonexistent"), "", |t| {
         super::run(&["drbdsetup", "role", "0"].map(str::to_owned), t)
     });
-    assert!(code == 20 && err.contains("no node daemon answers"), "{err}");
+    assert!(code == 20 && err.contains("cannot connect to the node daemon"), "{err}");
 }
 
 #[test]
 fn query_commands_print_drbd_compatible_output() {
     let said = |line| {
-        let ((code, out, err), asked) = say(line, answer(0, "", false), ConnectionState::WFConnection);
-        assert_eq!((code, err.as_str(), asked.len()), (0, "", 0), "{line}");
+        let ((code, out, err), requests) =
+            run_drbdsetup(line, answer(0, "", false), ConnectionState::WFConnection);
+        assert_eq!((code, err.as_str(), requests.len()), (0, "", 0), "{line}");
         out
     };
     assert_eq!(
@@ -241,7 +243,7 @@ fn query_commands_print_drbd_compatible_output() {
 
 #[test]
 fn wait_commands_return_drbd_exit_codes() {
-    let code = |line, state| say(line, answer(0, "", false), state).0.0;
+    let code = |line, state| run_drbdsetup(line, answer(0, "", false), state).0.0;
     assert_eq!(code("wait-connect 3", ConnectionState::Connected), 0);
     assert_eq!(code("wait-sync 3", ConnectionState::Connected), 0);
     // In StandAlone, no peer will ever connect, so the wait ends.
@@ -265,7 +267,7 @@ fn help_and_xml_help_cover_every_command() {
         let (code, xml, _) = help(&format!("xml-help {}", command.name));
         assert!(code == 0 && xml.starts_with("<command name=") && xml.ends_with("</command>\n"), "{xml}");
     }
-    assert!(help("help attahc").2.contains("is it attach?") && help("xml-help").0 == 20);
+    assert!(help("help attahc").2.contains("did you mean attach?") && help("xml-help").0 == 20);
 }
 
 #[test]
@@ -276,7 +278,7 @@ fn each_accepted_option_is_read_or_refused() {
     use super::command::{OptionArgument, PositionalArgument};
     // Commands that make no request read their options by name in these files.
     let readers = [include_str!("query.rs"), include_str!("events.rs"), include_str!("mod.rs")].concat();
-    let folder = world::TestDir::new();
+    let dir = world::TestDir::new();
     for command in COMMANDS {
         let argument = |argument: &PositionalArgument| match argument {
             PositionalArgument::Local | PositionalArgument::Remote => "10.0.0.1",
@@ -285,7 +287,7 @@ fn each_accepted_option_is_read_or_refused() {
         let request = |options| {
             let arguments = command.arguments.iter().map(|one| argument(one).to_owned()).collect();
             let mut request = None;
-            Terminal::capture(folder.root(), "", |t| {
+            Terminal::capture(dir.root(), "", |t| {
                 request = Some(super::build_request::request(
                     &DrbdsetupArguments { command, arguments, options },
                     t,

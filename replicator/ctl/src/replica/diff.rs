@@ -307,7 +307,7 @@ mod tests {
         let end = ranges.iter().map(|part| part.bytes.offset + part.bytes.bytes).max();
         assert_eq!((ranges.len(), end), (3, Some(1 << 20)), "{ranges:?}");
         let old = DivergedWrites { parted_from: "1".into(), ..malformed };
-        assert!(compare(&own, &old).unwrap_err().to_string().contains("one of them is old"));
+        assert!(compare(&own, &old).unwrap_err().to_string().contains("either one list is stale"));
     }
 
     #[test]
@@ -329,14 +329,14 @@ mod tests {
         assert_eq!(wanted("r0").unwrap(), DiffRequest { resource: "r0".into(), volume: None });
         assert_eq!(wanted("r0/1").unwrap(), DiffRequest { resource: "r0".into(), volume: Some(1) });
         assert!(wanted("r0/x").unwrap_err().to_string().contains("from 0 to 65535"));
-        assert!(wanted("/dev/drbd0").unwrap_err().to_string().contains("a resource is named"));
+        assert!(wanted("/dev/drbd0").unwrap_err().to_string().contains("expected a resource such as r0"));
     }
 
     #[test]
     fn truncated_range_list_is_reported() {
         let long = DivergedWrites { listed_to: 8192, ..theirs(&[(0, 4096)]) };
-        assert!(alone(&long).contains("behind byte 8192 are not listed"));
+        assert!(alone(&long).contains("after byte 8192 are not listed"));
         let compared = compare(&written(&[(0, 4096), (16384, 4096)]), &long).unwrap();
-        assert!(compared.ranges.len() == 1 && both(&compared).contains("behind byte 8192"));
+        assert!(compared.ranges.len() == 1 && both(&compared).contains("after byte 8192"));
     }
 }

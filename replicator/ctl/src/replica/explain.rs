@@ -368,15 +368,15 @@ pub(crate) mod tests {
                 "Primary/Secondary Connected UpToDate/UpToDate",
                 "both nodes are connected and have the same data",
             ),
-            ("Secondary/Unknown WFConnection UpToDate/DUnknown", "waits for its peer at 10.0.0.2:7789"),
+            ("Secondary/Unknown WFConnection UpToDate/DUnknown", "is waiting for its peer at 10.0.0.2:7789"),
             ("Primary/Unknown StandAlone UpToDate/DUnknown", "--discard-my-data r0"),
             ("Secondary/Secondary Connected Inconsistent/Inconsistent", "`drbdadm primary --force r0`"),
-            ("Primary/Secondary Connected Diskless/UpToDate", "works with the peer's"),
+            ("Primary/Secondary Connected Diskless/UpToDate", "uses the peer's disk"),
             ("Secondary/Unknown WFConnection Outdated/DUnknown", "The peer has newer data"),
             ("Secondary/Unknown WFConnection Consistent/DUnknown", "`drbdadm primary --force r0`"),
             ("Primary/Secondary Connected UpToDate/Diskless", "`drbdadm attach r0` on the peer"),
-            ("Secondary/Primary SyncTarget Inconsistent/UpToDate", "copied from the peer"),
-            ("Secondary/Primary VerifyT UpToDate/UpToDate", "Both disks are compared"),
+            ("Secondary/Primary SyncTarget Inconsistent/UpToDate", "Resyncing from the peer"),
+            ("Secondary/Primary VerifyT UpToDate/UpToDate", "is comparing both disks"),
         ] {
             let r0 = resource(state(states));
             let all = explain(&r0).join("\n");
@@ -389,16 +389,16 @@ pub(crate) mod tests {
     fn stalled_disk_and_verify_result_come_with_advice() {
         let mut r0 = resource(state("Primary/Secondary Connected UpToDate/UpToDate"));
         (r0.volumes[0].disk, r0.volumes[0].disk_stalled_seconds) = (Some("/dev/sdb".into()), Some(12));
-        assert!(!r0.is_well() && explain(&r0).join("\n").contains("/dev/sdb has not answered for 12 s"));
+        assert!(!r0.is_well() && explain(&r0).join("\n").contains("/dev/sdb has not responded for 12 s"));
         r0.volumes[0].out_of_sync_bytes = Some(4096);
-        assert!(explain(&r0).join("\n").contains("Either copy may be the damaged one"));
+        assert!(explain(&r0).join("\n").contains("Either copy may be the corrupt one"));
     }
 
     #[test]
     fn peer_that_remains_fenced_is_reported() {
         let mut r0 = resource(state("Primary/Secondary Connected UpToDate/UpToDate"));
         r0.has_fenced = true;
-        assert!(explain(&r0).join("\n").contains("before the handler `unfence-peer` has worked"));
+        assert!(explain(&r0).join("\n").contains("until the `unfence-peer` handler has succeeded"));
     }
 
     #[test]
@@ -409,16 +409,16 @@ pub(crate) mod tests {
         r0.connection.as_mut().unwrap().complaint = Some("PingAck did not arrive in time.".into());
         let all = explain(&r0).join("\n");
         for expected in
-            ["`fence-peer`, which has not succeeded", "8.0 KiB may differ", "PingAck did not arrive"]
+            ["`fence-peer` handler, which has not succeeded", "8.0 KiB may differ", "PingAck did not arrive"]
         {
             assert!(all.contains(expected), "{all}");
         }
         let mut r0 = resource(state("Secondary/Unknown WFConnection UpToDate/DUnknown"));
         r0.volumes[0].asks_to_return = true;
-        assert!(explain(&r0).join("\n").contains("`drbdadm primary r0` goes on"));
+        assert!(explain(&r0).join("\n").contains("`drbdadm primary r0` to resume I/O"));
         let mut r0 = resource(state("Primary/Secondary PausedSyncS UpToDate/Inconsistent"));
         (r0.volumes[0].state.paused_by_user, r0.volumes[0].state.paused_after) = (true, true);
-        assert!(explain(&r0).join("\n").contains("resume-sync` ends that), and another device"));
+        assert!(explain(&r0).join("\n").contains("resume-sync`), and another device"));
     }
 
     #[test]
@@ -435,15 +435,15 @@ pub(crate) mod tests {
         r0.volumes[0].suspensions = vec![suspension(8), suspension(9)];
         let all = explain(&r0).join("\n");
         for expected in [
-            "(suspend-io): `drbdadm suspend-io r0` (process 8, called by backup.sh, process 7) at 2001-09-",
-            "it ends by itself at 2001-09-",
-            "when each of these has resumed",
+            "(suspend-io) by `drbdadm suspend-io r0` (process 8, called by backup.sh, process 7) at 2001-09-",
+            "which expires at 2001-09-",
+            "when each of these callers has resumed",
         ] {
             assert!(all.contains(expected), "{all}");
         }
         let table = super::super::table::table(&[r0]);
         assert_eq!(
-            table.matches("\n/dev/drbd0: requests wait for `drbdadm suspend-io r0` (process ").count(),
+            table.matches("\n/dev/drbd0: I/O suspended by `drbdadm suspend-io r0` (process ").count(),
             2,
             "{table}"
         );
@@ -457,10 +457,10 @@ pub(crate) mod tests {
         r0.connection.as_mut().unwrap().dual_primary_grant_status = Some(grant);
         let all = explain(&r0).join("\n");
         for expected in [
-            "connected and count as having the same data",
+            "connected and are assumed to have the same data",
             "without a comparison",
-            "`drbdadm verify r0/0` compares them",
-            "Both nodes may be primary, for a migration",
+            "`drbdadm verify r0/0` to compare them",
+            "Both nodes may be primary for a migration",
         ] {
             assert!(all.contains(expected), "{all}");
         }

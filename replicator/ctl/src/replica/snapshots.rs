@@ -205,17 +205,17 @@ mod tests {
             file: "/var/lib/plinth/kept/3".into(),
         };
         let short = DivergenceSnapshot { id: 4, missing_bytes: 65536, is_whole: false, ..snapshot.clone() };
-        let problems = vec!["r0/1: this node's data are NOT kept: no space".to_owned()];
+        let problems = vec!["r0/1: this node's data is NOT retained: no space".to_owned()];
         let snapshots =
             DivergenceSnapshots { versions: vec![snapshot, short], problems, resource_problems: None };
         let text = table(&snapshots);
-        for expected in ["r0/1", "whole", "64.0 KiB missing", "/dev/drbd7-kept-3", "NOT kept"] {
+        for expected in ["r0/1", "complete", "64.0 KiB missing", "/dev/drbd7-kept-3", "NOT retained"] {
             assert!(text.contains(expected), "{expected}: {text}");
         }
         let sentences = explain(&snapshots, "r0").join("\n");
         assert!(
             sentences.contains("`plinth replica kept drop 3`")
-                && sentences.contains("not whole: 64.0 KiB missing"),
+                && sentences.contains("incomplete: 64.0 KiB missing"),
             "{sentences}"
         );
         let replaced = DivergenceSnapshot {

@@ -119,10 +119,10 @@ mod tests {
             mean_bytes_per_second: f64::from(100 << 20),
         });
         let expected = "\
-RESOURCE  DEVICE         SIZE  ROLE     DISK      CONNECTION  PEER                     DIFFERS
-r0        /dev/drbd0  8.0 GiB  Primary  UpToDate  SyncSource  Secondary, Inconsistent  3.0 GiB
+RESOURCE  DEVICE         SIZE  ROLE     DISK      CONNECTION  PEER                     OUT OF SYNC
+r0        /dev/drbd0  8.0 GiB  Primary  UpToDate  SyncSource  Secondary, Inconsistent      3.0 GiB
 
-/dev/drbd0: copies to the peer [######------------------] 25.0%, 1.0 GiB of 4.0 GiB, 100.0 MiB/s, 30 s left
+/dev/drbd0: resync to the peer [######------------------] 25.0%, 1.0 GiB of 4.0 GiB, 100.0 MiB/s, 30 s left
 ";
         assert_eq!(table(&[r0]), expected);
         assert_eq!(table(&[]), "no replicated devices\n");

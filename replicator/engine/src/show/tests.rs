@@ -73,11 +73,11 @@ fn syncing() -> ResourceStatus {
 
 #[test]
 fn status_output_matches_drbd_format() {
-    let whole = DiskState::UpToDate;
-    let connected = state(Role::Primary, Role::Secondary, Conn::Connected, whole, whole);
+    let up_to_date = DiskState::UpToDate;
+    let connected = state(Role::Primary, Role::Secondary, Conn::Connected, up_to_date, up_to_date);
     let r0 = resource(vec![volume(0, connected)], Some(Conn::Connected));
-    let said = "r0 role:Primary\n  disk:UpToDate\n  peer role:Secondary\n    replication:Established peer-disk:UpToDate\n\n";
-    assert_eq!(status(&r0, StatusStyle::default()), said);
+    let output = "r0 role:Primary\n  disk:UpToDate\n  peer role:Secondary\n    replication:Established peer-disk:UpToDate\n\n";
+    assert_eq!(status(&r0, StatusStyle::default()), output);
     let verbose = "r0 role:Primary suspended:no
     write-ordering:flush
   volume:0 minor:0 disk:UpToDate
@@ -88,34 +88,34 @@ fn status_output_matches_drbd_format() {
 
 ";
     assert_eq!(status(&r0, StatusStyle { verbose: true, statistics: true }), verbose);
-    let away = state(Role::Secondary, Role::Unknown, Conn::WFConnection, whole, DiskState::DUnknown);
+    let away = state(Role::Secondary, Role::Unknown, Conn::WFConnection, up_to_date, DiskState::DUnknown);
     let r2 = resource(vec![volume(0, away), volume(1, away)], Some(Conn::WFConnection));
-    let said = "r0 role:Secondary\n  volume:0 disk:UpToDate\n  volume:1 disk:UpToDate\n  peer connection:Connecting\n\n";
-    assert_eq!(status(&r2, StatusStyle::default()), said);
+    let output = "r0 role:Secondary\n  volume:0 disk:UpToDate\n  volume:1 disk:UpToDate\n  peer connection:Connecting\n\n";
+    assert_eq!(status(&r2, StatusStyle::default()), output);
     let alone = ReplicaState { connection: Conn::StandAlone, role: Role::Primary, ..away };
     let r0 = resource(vec![volume(0, alone)], None);
     assert_eq!(status(&r0, StatusStyle::default()), "r0 role:Primary\n  disk:UpToDate\n\n");
-    let said = status(&syncing(), StatusStyle::default());
-    assert!(said.ends_with("    replication:SyncSource peer-disk:Inconsistent done:25.00\n\n"), "{said}");
+    let output = status(&syncing(), StatusStyle::default());
+    assert!(output.ends_with("    replication:SyncSource peer-disk:Inconsistent done:25.00\n\n"), "{output}");
 }
 
 #[test]
 fn proc_drbd_shows_resync_verify_and_standalone_states() {
-    let said = "version: 8.4.11 (api:1/proto:86-101)
+    let output = "version: 8.4.11 (api:1/proto:86-101)
  0: cs:SyncSource ro:Primary/Secondary ds:UpToDate/Inconsistent C r-----
     ns:0 nr:0 dw:0 dr:4 al:8 bm:0 lo:0 pe:0 ua:0 ap:0 ep:1 wo:f oos:16344
 \t[====>...............] sync'ed: 25.0% (12258/16344)K
 \tfinish: 0:00:03 speed: 3,188 (1,021) K/sec
 ";
-    assert_eq!(proc(&[syncing()]), said);
+    assert_eq!(proc(&[syncing()]), output);
     let mut verify = syncing();
     verify.volumes[0].state.connection = Conn::VerifyS;
     assert!(proc(&[verify]).contains("] verified: 25.0% ("));
     let mut alone =
         resource(vec![volume(0, ReplicaState { connection: Conn::StandAlone, ..UNCONFIGURED_STATE })], None);
     alone.volumes[0].minor = 12;
-    let said = "12: cs:StandAlone ro:Secondary/Unknown ds:Diskless/DUnknown   r-----\n";
-    assert!(proc(&[syncing(), alone]).contains(said));
+    let output = "12: cs:StandAlone ro:Secondary/Unknown ds:Diskless/DUnknown   r-----\n";
+    assert!(proc(&[syncing(), alone]).contains(output));
 }
 
 /// Parsers depend on the format: node_exporter splits at spaces, and collectd counts the fields.
@@ -141,9 +141,9 @@ fn sh_status_output_is_valid_shell() {
         shell("it's", &r0.volumes[0]),
         shell_unconfigured(7)
     );
-    let said = std::process::Command::new("sh").args(["-euc", &script]).output().unwrap();
+    let output = std::process::Command::new("sh").args(["-euc", &script]).output().unwrap();
     let lines = "0 it's 0 Configured SyncSource Primary Secondary UpToDate Inconsistent <> 25.00\n7 -1 NA Unconfigured <>\n";
-    assert_eq!(String::from_utf8_lossy(&said.stdout), lines);
+    assert_eq!(String::from_utf8_lossy(&output.stdout), lines);
 }
 
 fn texts(old: Option<&ResourceStatus>, new: Option<&ResourceStatus>) -> Vec<String> {
@@ -166,19 +166,19 @@ fn events_cover_the_resource_lifecycle() {
             "create peer-device name:r0 peer-node-id:0 conn-name:peer volume:0 replication:Off peer-disk:DUnknown resync-suspended:no",
         ]
     );
-    let part = DiskState::Inconsistent;
-    let met = state(Role::Secondary, Role::Secondary, Conn::Connected, part, part);
-    let met = resource(one(met), Some(Conn::Connected));
+    let inconsistent = DiskState::Inconsistent;
+    let connected = state(Role::Secondary, Role::Secondary, Conn::Connected, inconsistent, inconsistent);
+    let connected = resource(one(connected), Some(Conn::Connected));
     assert_eq!(
-        texts(Some(&waits), Some(&met)),
+        texts(Some(&waits), Some(&connected)),
         [
             "change connection name:r0 peer-node-id:0 conn-name:peer connection:Connected role:Secondary",
             "change peer-device name:r0 peer-node-id:0 conn-name:peer volume:0 replication:Established peer-disk:Inconsistent",
         ]
     );
-    assert_eq!(texts(Some(&met), Some(&met)), Vec::<String>::new());
+    assert_eq!(texts(Some(&connected), Some(&connected)), Vec::<String>::new());
     assert_eq!(
-        texts(Some(&met), None),
+        texts(Some(&connected), None),
         [
             "destroy peer-device name:r0 peer-node-id:0 conn-name:peer volume:0",
             "destroy connection name:r0 peer-node-id:0 conn-name:peer",
@@ -186,7 +186,7 @@ fn events_cover_the_resource_lifecycle() {
             "destroy resource name:r0",
         ]
     );
-    assert_eq!(exists(&met, 0)[0].text, "exists resource name:r0 role:Secondary suspended:no");
+    assert_eq!(exists(&connected, 0)[0].text, "exists resource name:r0 role:Secondary suspended:no");
     assert_eq!(
         call("r0", (0, 0), "fence-peer", 0).text,
         "call helper name:r0 peer-node-id:0 conn-name:peer volume:0 minor:0 helper:fence-peer"
@@ -200,7 +200,7 @@ fn address(host: u8) -> HostAddress {
 /// Uses the configuration from one of Ganeti's tests, and checks the output that Ganeti parses.
 #[test]
 fn show_prints_the_configuration_that_ganeti_parses() {
-    let mut kept = PersistedConfig::default();
+    let mut config = PersistedConfig::default();
     let options = NetOptions {
         cram_hmac_alg: "md5".into(),
         shared_secret: "shared_\"secret".into(),
@@ -226,9 +226,9 @@ fn show_prints_the_configuration_that_ganeti_parses() {
         },
         ReplicatorRequest::DiskOptions { minor: 0, changes },
     ] {
-        kept.note(&request);
+        config.note(&request);
     }
-    let said = "resource resource0 {
+    let output = "resource resource0 {
     options {
     }
     net {
@@ -253,15 +253,15 @@ fn show_prints_the_configuration_that_ganeti_parses() {
     }
 }
 ";
-    assert_eq!(without_tabs(&configuration(&kept, None, false).unwrap()), said);
-    assert_eq!(configuration(&kept, Some("resource1"), false), None);
-    let all = configuration(&kept, Some("resource0"), true).unwrap();
+    assert_eq!(without_tabs(&configuration(&config, None, false).unwrap()), output);
+    assert_eq!(configuration(&config, Some("resource1"), false), None);
+    let all = configuration(&config, Some("resource0"), true).unwrap();
     assert!(
         all.contains("timeout         \t60; # 1/10 seconds") && all.contains("resync-after    \t-1;"),
         "{all}"
     );
-    kept.note(&ReplicatorRequest::Down { resource: resource() });
-    assert_eq!(kept, PersistedConfig::default());
+    config.note(&ReplicatorRequest::Down { resource: resource() });
+    assert_eq!(config, PersistedConfig::default());
 }
 
 fn without_tabs(text: &str) -> String {

@@ -21,17 +21,17 @@ fn callers() -> (CallingProcess, CallingProcess) {
     (one(), one())
 }
 
-fn ask_by(node: &TestNode, action: DeviceAction, by: &CallingProcess) -> ReplicatorReply {
+fn call_as(node: &TestNode, action: DeviceAction, by: &CallingProcess) -> ReplicatorReply {
     node.replicator.call_on_behalf_of(&ReplicatorRequest::Device { minor: node.minor, action }, by)
 }
 
 /// Writes on a separate thread, which reports the result on the returned channel.
 fn write(node: &TestNode, value: u8) -> Receiver<bool> {
-    let (tell, told) = channel();
+    let (sender, received) = channel();
     let device = node.registry.get(&format!("/dev/drbd{}", node.minor)).unwrap();
     let write = move || BlockingDevice::open(device).unwrap().write(0, &[value; 4096], false).is_ok();
-    std::thread::spawn(move || tell.send(write()));
-    told
+    std::thread::spawn(move || sender.send(write()));
+    received
 }
 
 fn waits(written: &Receiver<bool>) -> bool {
@@ -43,8 +43,8 @@ fn is_done(written: &Receiver<bool>) -> bool {
 }
 
 /// Returns the persisted state as the next daemon would find it `seconds` later.
-fn later(kept: &PersistedConfig, what: &str, seconds: u64) -> PersistedConfig {
-    let mut json = serde_json::to_value(kept).unwrap();
+fn later(config: &PersistedConfig, what: &str, seconds: u64) -> PersistedConfig {
+    let mut json = serde_json::to_value(config).unwrap();
     let all = json[what].as_object_mut().unwrap().values_mut();
     for one in all {
         let until = if one.is_array() { &mut one[0]["until"] } else { &mut one["until"] };
@@ -65,11 +65,11 @@ fn volume(node: &TestNode) -> api::VolumeStatus {
 
 #[test]
 fn suspension_lasts_until_last_caller_resumes_and_survives_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, _) = TestNode::two(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(dir.path());
     let (one, other) = callers();
-    assert_eq!(ask_by(&a, DeviceAction::SuspendIo, &one).code, 0);
-    assert_eq!(ask_by(&a, DeviceAction::SuspendIo, &other).code, 0);
+    assert_eq!(call_as(&a, DeviceAction::SuspendIo, &one).code, 0);
+    assert_eq!(call_as(&a, DeviceAction::SuspendIo, &other).code, 0);
     let status = a.ask(&ReplicatorRequest::Status { resource: None });
     assert!(
         status.contains("suspended:user\n") && status.matches("    suspended-by:").count() == 2,
@@ -77,19 +77,19 @@ fn suspension_lasts_until_last_caller_resumes_and_survives_restart() {
     );
     let written = write(&a, 5);
     assert!(waits(&written));
-    assert_eq!(ask_by(&a, DeviceAction::ResumeIo, &one).code, 0);
-    assert!(waits(&written), "the other one's snapshot is not done");
+    assert_eq!(call_as(&a, DeviceAction::ResumeIo, &one).code, 0);
+    assert!(waits(&written), "the other caller's suspension must still hold");
     assert_eq!(volume(&a).suspensions.len(), 1);
     // The daemon is killed.
-    let kept = a.replicator.kept();
+    let config = a.replicator.kept();
     a.stop();
-    let a = TestNode::without_resources(folder.path(), 0);
-    assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
+    let a = TestNode::without_resources(dir.path(), 0);
+    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
     let written = write(&a, 6);
     a.wait_for("the peer", |s| s.contains("replication:Established"));
     assert!(waits(&written) && volume(&a).state.suspended);
     assert_eq!(b.bytes(0, 4096), [0; 4096]);
-    assert_eq!(ask_by(&a, DeviceAction::ResumeIo, &other).code, 0);
+    assert_eq!(call_as(&a, DeviceAction::ResumeIo, &other).code, 0);
     assert!(is_done(&written));
     assert!(volume(&a).suspensions.is_empty() && a.replicator.kept().suspensions.is_empty());
     // As in DRBD, resuming succeeds when nothing is suspended.
@@ -100,26 +100,26 @@ fn suspension_lasts_until_last_caller_resumes_and_survives_restart() {
 
 #[test]
 fn abandoned_suspension_expires_and_its_caller_gets_an_error() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, _) = TestNode::two(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(dir.path());
     let (one, other) = callers();
-    assert_eq!(ask_by(&a, DeviceAction::SuspendIo, &one).code, 0);
-    let kept = later(&a.replicator.kept(), "suspensions", 60);
+    assert_eq!(call_as(&a, DeviceAction::SuspendIo, &one).code, 0);
+    let config = later(&a.replicator.kept(), "suspensions", 60);
     a.stop();
-    let a = TestNode::without_resources(folder.path(), 0);
-    assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
+    let a = TestNode::without_resources(dir.path(), 0);
+    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
     assert!(is_done(&write(&a, 7)));
     // Another caller's suspension still works, so its snapshot is consistent.
-    assert_eq!(ask_by(&a, DeviceAction::SuspendIo, &other).code, 0);
+    assert_eq!(call_as(&a, DeviceAction::SuspendIo, &other).code, 0);
     assert!(waits(&write(&a, 8)));
-    assert_eq!(ask_by(&a, DeviceAction::ResumeIo, &other).code, 0);
-    let late = ask_by(&a, DeviceAction::ResumeIo, &one);
+    assert_eq!(call_as(&a, DeviceAction::ResumeIo, &other).code, 0);
+    let late = call_as(&a, DeviceAction::ResumeIo, &one);
     assert!(
         late.code == 10 && late.complaint.starts_with("0: Failure: (162) the suspension by `"),
         "{late:?}"
     );
-    assert!(late.complaint.contains("is not of one moment"), "{late:?}");
-    assert_eq!(ask_by(&a, DeviceAction::ResumeIo, &one).code, 0);
+    assert!(late.complaint.contains("is not a point-in-time image"), "{late:?}");
+    assert_eq!(call_as(&a, DeviceAction::ResumeIo, &one).code, 0);
     a.stop();
     b.stop();
 }
@@ -132,7 +132,7 @@ fn allow(node: &TestNode, [near, far]: [u16; 2], word: &str) {
     node.ask(&ReplicatorRequest::NetOptions { local: address(near), peer: address(far), changes });
 }
 
-fn is_lent(node: &TestNode) -> bool {
+fn has_grant(node: &TestNode) -> bool {
     resource(node).connection.unwrap().dual_primary_grant_status.is_some()
 }
 
@@ -146,27 +146,27 @@ fn promotes(node: &TestNode) -> u8 {
 
 #[test]
 fn dual_primary_grant_is_revoked_after_migration() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, [one, two]) = TestNode::two(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, [one, two]) = TestNode::two(dir.path());
     assert_eq!(promotes(&b), 11);
     // Either node may be configured first, and one is enough.
     allow(&b, [two, one], "yes");
-    wait_for("the peer hears of it", || is_lent(&a));
+    wait_for("the peer receives the grant", || has_grant(&a));
     allow(&a, [one, two], "yes");
     assert_eq!(promotes(&b), 0);
     // One node's daemon restarts during the migration.
-    let kept = b.replicator.kept();
+    let config = b.replicator.kept();
     b.replicator.stand_down(Duration::from_secs(10));
     b.stop();
-    let b = TestNode::without_resources(folder.path(), 1);
-    assert_eq!(b.replicator.restore(&kept), Vec::<String>::new());
+    let b = TestNode::without_resources(dir.path(), 1);
+    assert_eq!(b.replicator.restore(&config), Vec::<String>::new());
     wait_for("both are primary again", || b.device(DeviceAction::Role) == "Primary/Primary\n");
     std::thread::sleep(Duration::from_secs(6));
-    assert!(is_lent(&a) && is_lent(&b));
+    assert!(has_grant(&a) && has_grant(&b));
     // The permission ends when the migration's source becomes secondary.
     a.device(DeviceAction::Secondary);
     assert_eq!(promotes(&a), 11);
-    wait_for("both have ended it", || !is_lent(&a) && !is_lent(&b));
+    wait_for("the grant has ended on both nodes", || !has_grant(&a) && !has_grant(&b));
     assert_eq!(promotes(&a), 11);
     assert!(a.replicator.kept().loans.is_empty() && b.replicator.kept().loans.is_empty());
     // In the next migration, the tool revokes the permission itself.
@@ -176,7 +176,7 @@ fn dual_primary_grant_is_revoked_after_migration() {
     b.device(DeviceAction::Secondary);
     allow(&b, [two, one], "no");
     allow(&a, [one, two], "no");
-    assert!(!is_lent(&a) && !is_lent(&b));
+    assert!(!has_grant(&a) && !has_grant(&b));
     assert_eq!(promotes(&b), 11);
     a.stop();
     b.stop();
@@ -184,24 +184,24 @@ fn dual_primary_grant_is_revoked_after_migration() {
 
 #[test]
 fn unused_dual_primary_grant_expires_and_does_not_block_reconnect() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, [one, two]) = TestNode::two(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, [one, two]) = TestNode::two(dir.path());
     allow(&a, [one, two], "yes");
-    wait_for("the peer hears of it", || is_lent(&b));
+    wait_for("the peer receives the grant", || has_grant(&b));
     // One node's permission has expired when its daemon restarts. The nodes still connect.
-    let kept = later(&b.replicator.kept(), "loans", 700);
+    let config = later(&b.replicator.kept(), "loans", 700);
     b.stop();
-    let b = TestNode::without_resources(folder.path(), 1);
-    assert_eq!(b.replicator.restore(&kept), Vec::<String>::new());
+    let b = TestNode::without_resources(dir.path(), 1);
+    assert_eq!(b.replicator.restore(&config), Vec::<String>::new());
     b.wait_for("the peer", synced);
-    wait_for("the timeout expires", || !is_lent(&b));
-    assert_eq!((promotes(&b), is_lent(&a)), (11, true));
+    wait_for("the timeout expires", || !has_grant(&b));
+    assert_eq!((promotes(&b), has_grant(&a)), (11, true));
     // That node's host then reboots, with only its drbd.conf.
     b.stop();
-    let b = TestNode::start(folder.path(), 1);
+    let b = TestNode::start(dir.path(), 1);
     b.connect([two, one], false);
     b.wait_for("the peer", synced);
-    wait_for("both have ended it", || !is_lent(&a) && !is_lent(&b));
+    wait_for("the grant has ended on both nodes", || !has_grant(&a) && !has_grant(&b));
     assert_eq!(promotes(&b), 11);
     a.stop();
     b.stop();
@@ -209,16 +209,16 @@ fn unused_dual_primary_grant_expires_and_does_not_block_reconnect() {
 
 #[test]
 fn dual_primary_allowed_by_connect_does_not_expire() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], true);
     b.connect([two, one], true);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
-    b.wait_for("both count as equal", synced);
+    b.wait_for("both disks are up to date", synced);
     allow(&a, [one, two], "yes");
-    assert!(!is_lent(&a) && !is_lent(&b));
+    assert!(!has_grant(&a) && !has_grant(&b));
     assert_eq!((promotes(&a), promotes(&b)), (0, 0));
     a.device(DeviceAction::Secondary);
     std::thread::sleep(Duration::from_secs(6));
@@ -229,20 +229,20 @@ fn dual_primary_allowed_by_connect_does_not_expire() {
 
 #[test]
 fn skipped_initial_sync_is_flagged_until_a_full_verify() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
-    b.wait_for("both count as equal", synced);
+    b.wait_for("both disks are up to date", synced);
     let known = |a: &TestNode, b: &TestNode| (volume(a).is_uncompared, volume(b).is_uncompared);
     assert_eq!(known(&a, &b), (true, true));
     // The flag is persisted on the disk.
     b.replicator.stand_down(Duration::from_secs(10));
     b.stop();
-    let b = TestNode::start(folder.path(), 1);
+    let b = TestNode::start(dir.path(), 1);
     b.connect([two, one], false);
     b.wait_for("the peer is back", synced);
     a.wait_for("the peer is back", synced);
@@ -253,7 +253,7 @@ fn skipped_initial_sync_is_flagged_until_a_full_verify() {
         b.wait_for("the verify", |s| s.contains("replication:Established"));
     };
     verify(8192, 0);
-    assert_eq!(known(&a, &b), (true, true), "a part of them");
+    assert_eq!(known(&a, &b), (true, true), "a partial verify must not clear the flag");
     verify(0, 0);
     assert_eq!(known(&a, &b), (false, false));
     a.stop();
@@ -262,39 +262,39 @@ fn skipped_initial_sync_is_flagged_until_a_full_verify() {
 
 #[test]
 fn full_resync_clears_the_unverified_flag() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
-    b.wait_for("both count as equal", synced);
+    b.wait_for("both disks are up to date", synced);
     b.device(DeviceAction::Invalidate);
-    wait_for("the copy has begun", || !volume(&a).is_uncompared && !volume(&b).is_uncompared);
-    b.wait_for("the copy", synced);
+    wait_for("the resync has started", || !volume(&a).is_uncompared && !volume(&b).is_uncompared);
+    b.wait_for("the resync", synced);
     a.stop();
     b.stop();
 }
 
 #[test]
 fn write_during_daemon_restore_waits_and_succeeds() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, _) = TestNode::two(folder.path());
-    let mut kept = a.replicator.kept();
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(dir.path());
+    let mut config = a.replicator.kept();
     // Another device's disk never appears. Waiting for it takes a while, and the connection is made only afterwards.
-    let connect = kept
+    let connect = config
         .requests
         .iter()
         .position(|request| matches!(request, ReplicatorRequest::Connect { .. }))
         .unwrap();
     let (disk, meta_disk) = ("/nosuch".to_owned(), MetaDisk::Internal);
-    kept.requests.insert(
+    config.requests.insert(
         connect,
         ReplicatorRequest::Attach { minor: 7, disk, meta_disk, options: DiskOptions::default() },
     );
     a.stop();
-    let a = TestNode::without_resources(folder.path(), 0);
+    let a = TestNode::without_resources(dir.path(), 0);
     let registry = Arc::clone(&a.registry);
     // The kernel resends its earlier requests as soon as the device has a size.
     let waits = std::thread::spawn(move || {
@@ -307,7 +307,7 @@ fn write_during_daemon_restore_waits_and_succeeds() {
             }
         }
     });
-    assert_eq!(a.replicator.restore(&kept).len(), 1);
+    assert_eq!(a.replicator.restore(&config).len(), 1);
     waits.join().unwrap().unwrap();
     assert_eq!(b.bytes(0, 4096), [9; 4096]);
     a.stop();
@@ -317,21 +317,21 @@ fn write_during_daemon_restore_waits_and_succeeds() {
 #[test]
 fn late_backing_volume_is_attached_when_it_appears() {
     const VOLUME: &str = "/dev/plinth-test-far/one";
-    let folder = tempfile::tempdir().unwrap();
-    let a = TestNode::start(folder.path(), 0);
-    let (mut kept, path) = (a.replicator.kept(), a.disk.clone());
+    let dir = tempfile::tempdir().unwrap();
+    let a = TestNode::start(dir.path(), 0);
+    let (mut config, path) = (a.replicator.kept(), a.disk.clone());
     a.stop();
-    for request in &mut kept.requests {
+    for request in &mut config.requests {
         if let ReplicatorRequest::Attach { disk, .. } = request {
             VOLUME.clone_into(disk);
         }
     }
-    let a = TestNode::without_resources(folder.path(), 0);
-    assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
+    let a = TestNode::without_resources(dir.path(), 0);
+    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
     a.wait_for("no disk", |s| s.contains("disk:Diskless"));
     let options = reactor::FileOptions::default();
     let volume = reactor::FileDevice::take_over(&path, &options, std::time::Instant::now()).unwrap();
     assert!(a.registry.insert(VOLUME, Arc::new(volume)).is_ok());
-    a.wait_for("its disk", |s| s.contains("disk:Inconsistent"));
+    a.wait_for("the disk is attached", |s| s.contains("disk:Inconsistent"));
     a.stop();
 }

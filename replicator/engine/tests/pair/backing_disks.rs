@@ -105,7 +105,7 @@ fn hung_disk_is_detached_only_while_the_peer_is_up_to_date() {
     );
     assert!(!HANDLER_CALLS.lock().unwrap().contains(&("local-io-error".into(), 80)));
     let refused = attach(&a, "/dev/gated");
-    assert!(refused.complaint.contains("has not answered the requests of its last use"), "{refused:?}");
+    assert!(refused.complaint.contains("still has requests in flight from its previous use"), "{refused:?}");
     assert!(gate.set(GateState::Open { epoch: 3 }));
     assert_eq!(attach(&a, "/dev/gated").code, 0);
     a.wait_for("the resync", synced);

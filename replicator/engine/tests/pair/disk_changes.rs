@@ -14,21 +14,21 @@ use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
 use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation};
 use testkit::wait::{wait_for, wait_for_value};
 
-use super::{SIZE, TestNode, courts, create_at, create_with, handler, ports, synced};
+use super::{SIZE, TestNode, create_at, create_with, handler, mock_clusters, ports, synced};
 
 #[test]
 fn replacement_disk_gets_a_full_resync_at_equal_or_larger_size() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let [one, two] = ports();
-    let a = TestNode::start(folder.path(), 0);
+    let a = TestNode::start(dir.path(), 0);
     a.device(DeviceAction::Primary { force: true });
     a.connect([one, two], false);
     a.open().write(1 << 20, &[7; 4096], false).unwrap();
     for more in [0, 1 << 20, 128 << 20] {
-        create_with(&folder.path().join("disk1"), SIZE + more);
-        let b = TestNode::start(folder.path(), 1);
+        create_with(&dir.path().join("disk1"), SIZE + more);
+        let b = TestNode::start(dir.path(), 1);
         b.connect([two, one], false);
-        a.wait_for("both have the same", synced);
+        a.wait_for("the nodes are in sync", synced);
         assert_eq!(b.bytes(1 << 20, 4096), [7; 4096]);
         b.stop();
         a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
@@ -38,10 +38,10 @@ fn replacement_disk_gets_a_full_resync_at_equal_or_larger_size() {
 
 #[test]
 fn resync_keeps_a_sparse_volume_sparse() {
-    let folder = tempfile::tempdir().unwrap();
-    let (one, two) = (folder.path().join("disk0"), folder.path().join("disk1"));
+    let dir = tempfile::tempdir().unwrap();
+    let (one, two) = (dir.path().join("disk0"), dir.path().join("disk1"));
     let [first, second] = ports();
-    let a = TestNode::start(folder.path(), 0);
+    let a = TestNode::start(dir.path(), 0);
     a.device(DeviceAction::Primary { force: true });
     let device = a.open();
     for block in (1u64..200).step_by(3) {
@@ -49,9 +49,9 @@ fn resync_keeps_a_sparse_volume_sparse() {
     }
     device.flush().unwrap();
     a.connect([first, second], false);
-    let b = TestNode::start(folder.path(), 1);
+    let b = TestNode::start(dir.path(), 1);
     b.connect([second, first], false);
-    a.wait_for("both have the same", synced);
+    a.wait_for("the nodes are in sync", synced);
     assert_eq!(b.bytes(4096, 4096), [1; 4096]);
     let data = |path: &std::path::Path| {
         let file = std::fs::File::open(path).unwrap();
@@ -71,16 +71,16 @@ fn resync_keeps_a_sparse_volume_sparse() {
 
 #[test]
 fn peer_cannot_be_promoted_during_resize() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, _) = TestNode::two(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(dir.path());
     let device = a.open();
-    let is_over = AtomicBool::new(false);
+    let finished = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let takes = scope.spawn(|| {
-            while !is_over.load(Ordering::Relaxed) {
+            while !finished.load(Ordering::Relaxed) {
                 let action = DeviceAction::Primary { force: false };
-                let answer = b.call(&ReplicatorRequest::Device { minor: b.minor, action });
-                assert_eq!(answer.code, 11, "{answer:?}");
+                let reply = b.call(&ReplicatorRequest::Device { minor: b.minor, action });
+                assert_eq!(reply.code, 11, "{reply:?}");
             }
         });
         for more in 1..3 {
@@ -93,7 +93,7 @@ fn peer_cannot_be_promoted_during_resize() {
             });
             device.write(1 << 20, &[7; 4096], true).unwrap();
         }
-        is_over.store(true, Ordering::Relaxed);
+        finished.store(true, Ordering::Relaxed);
         takes.join().unwrap();
     });
     a.stop();
@@ -102,8 +102,8 @@ fn peer_cannot_be_promoted_during_resize() {
 
 #[test]
 fn restart_after_resync_copies_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, [one, two]) = TestNode::two(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, [one, two]) = TestNode::two(dir.path());
     let layout = MetadataLayout::new(MetadataLocation::Internal, SIZE, LogStripes::default()).unwrap();
     for node in [&a, &b] {
         let bitmap = || node.bytes(layout.bitmap, layout.bitmap_bytes as usize);
@@ -116,9 +116,9 @@ fn restart_after_resync_copies_nothing() {
     let file = FileDevice::take_over(&disk, &FileOptions::default(), Instant::now()).unwrap();
     drop(file);
     std::fs::File::options().write(true).open(&disk).unwrap().write_all_at(&[9; 4096], 10 << 20).unwrap();
-    let b = TestNode::start(folder.path(), 1);
+    let b = TestNode::start(dir.path(), 1);
     b.connect([two, one], false);
-    [&a, &b].into_iter().for_each(|node| node.wait_for("both have met", synced));
+    [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are connected", synced));
     assert_eq!(b.bytes(10 << 20, 4096), [9; 4096]);
     a.stop();
     b.stop();
@@ -126,8 +126,8 @@ fn restart_after_resync_copies_nothing() {
 
 #[test]
 fn crashed_primary_resumes_without_its_peer() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, [one, two]) = TestNode::two(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, [one, two]) = TestNode::two(dir.path());
     a.open().write(10 << 20, &[1; 4096], true).unwrap();
     let settings =
         vec![("c-plan-ahead".to_owned(), "0".to_owned()), ("resync-rate".to_owned(), "400k".to_owned())];
@@ -135,20 +135,20 @@ fn crashed_primary_resumes_without_its_peer() {
         minor: 0,
         changes: OptionChanges { set_defaults: false, settings },
     });
-    let kept = a.replicator.kept();
+    let config = a.replicator.kept();
     a.stop();
     b.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
-    let a = TestNode::without_resources(folder.path(), 0);
-    assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
+    let a = TestNode::without_resources(dir.path(), 0);
+    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
     a.wait_for("the resync", |s| s.contains("SyncTarget") && s.contains("role:Primary"));
     b.stop();
     a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
     let device = a.open();
     assert_eq!(device.read(10 << 20, 4096).unwrap()[..], [1; 4096]);
     device.write(20 << 20, &[2; 4096], true).unwrap();
-    let b = TestNode::start(folder.path(), 1);
+    let b = TestNode::start(dir.path(), 1);
     b.connect([two, one], false);
-    [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+    [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are in sync", synced));
     assert_eq!(b.bytes(20 << 20, 4096), [2; 4096]);
     a.stop();
     b.stop();
@@ -156,8 +156,8 @@ fn crashed_primary_resumes_without_its_peer() {
 
 #[test]
 fn device_can_be_grown_while_the_peer_is_disconnected() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, [one, two]) = TestNode::two(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, [one, two]) = TestNode::two(dir.path());
     b.disconnect([two, one]);
     let grow = |node: &TestNode, assume_peer_has_space| {
         node.device(DeviceAction::Resize { size_sectors: 0, assume_peer_has_space, assume_clean: false });
@@ -170,10 +170,10 @@ fn device_can_be_grown_while_the_peer_is_disconnected() {
     }
     assert!(size() < SIZE);
     grow(&a, true);
-    a.wait_for("it grows", |_| size() > SIZE + (31 << 20));
+    a.wait_for("the device grows", |_| size() > SIZE + (31 << 20));
     a.open().write(SIZE + (16 << 20), &[7; 4096], true).unwrap();
     b.connect([two, one], false);
-    [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+    [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are in sync", synced));
     assert_eq!(b.bytes(SIZE + (16 << 20), 4096), [7; 4096]);
     a.stop();
     b.stop();
@@ -181,42 +181,42 @@ fn device_can_be_grown_while_the_peer_is_disconnected() {
 
 #[test]
 fn failed_disk_is_outdated_when_reattached_after_reboot() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let gate = Arc::new(Gate::new(FencedReads::Refused));
     assert!(gate.set(GateState::Open { epoch: 1 }));
-    let metadata = folder.path().join("metadata");
+    let metadata = dir.path().join("metadata");
     create_at(&metadata, 1 << 20, MetadataLocation::Flexible, SIZE / 512);
     let start = || {
-        let [court, _] = courts();
-        court.key.store(0, Ordering::Release);
-        let a = TestNode::of_cluster(folder.path(), 0, court.clone(), Arc::new(handler));
+        let [cluster, _] = mock_clusters();
+        cluster.key.store(0, Ordering::Release);
+        let a = TestNode::of_cluster(dir.path(), 0, cluster.clone(), Arc::new(handler));
         let file = FileDevice::take_over(&a.disk, &FileOptions::default(), Instant::now()).unwrap();
         a.registry.insert("/dev/bad", Arc::new(GatedDevice::new(Arc::new(file), Arc::clone(&gate)))).unwrap();
-        (a.attached_on("/dev/bad".into(), MetaDisk::Whole(metadata.display().to_string())), court)
+        (a.attached_on("/dev/bad".into(), MetaDisk::Whole(metadata.display().to_string())), cluster)
     };
     // The peer's disk is larger, because it holds its metadata internally.
-    create_with(&folder.path().join("disk1"), SIZE + (1 << 20));
-    let ((a, court), b, [one, two]) = (start(), TestNode::start(folder.path(), 1), ports());
+    create_with(&dir.path().join("disk1"), SIZE + (1 << 20));
+    let ((a, cluster), b, [one, two]) = (start(), TestNode::start(dir.path(), 1), ports());
     a.device(DeviceAction::Primary { force: true });
     a.connect([one, two], false);
     b.connect([two, one], false);
-    [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+    [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are in sync", synced));
     let device = a.open();
     device.write(0, &[1; 4096], true).unwrap();
     assert!(gate.set(GateState::Fenced { epoch: 2 }));
     device.write(0, &[2; 4096], true).unwrap();
     assert_eq!(device.read(0, 4096).unwrap()[..], [2; 4096]);
-    court.waits_for(&ReplicaEvent::DiskFailed { minor: 0 });
+    cluster.waits_for(&ReplicaEvent::DiskFailed { minor: 0 });
     a.replicator.forget_disk(0);
-    let kept = a.replicator.kept();
+    let config = a.replicator.kept();
     a.stop();
     b.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
     // The next daemon uses the peer's disk, and announces the device once that disk is available.
-    let [court, _] = courts();
-    court.key.store(0, Ordering::Release);
-    let a = TestNode::of_cluster(folder.path(), 0, court.clone(), Arc::new(handler));
-    assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
-    court.waits_for(&ReplicaEvent::Came { minor: 0 });
+    let [cluster, _] = mock_clusters();
+    cluster.key.store(0, Ordering::Release);
+    let a = TestNode::of_cluster(dir.path(), 0, cluster.clone(), Arc::new(handler));
+    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
+    cluster.waits_for(&ReplicaEvent::Came { minor: 0 });
     let size = |node: &TestNode| node.registry.get(&format!("/dev/drbd{}", node.minor)).unwrap().geometry();
     assert_eq!(size(&a).size_bytes, size(&b).size_bytes);
     assert_eq!(a.open().read(0, 4096).unwrap()[..], [2; 4096]);
@@ -230,7 +230,7 @@ fn failed_disk_is_outdated_when_reattached_after_reboot() {
         17
     );
     a.connect([one, two], false);
-    [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+    [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are in sync", synced));
     assert_eq!(a.bytes(0, 4096), [2; 4096]);
     a.stop();
     b.stop();
@@ -238,18 +238,18 @@ fn failed_disk_is_outdated_when_reattached_after_reboot() {
 
 #[test]
 fn primary_detaches_a_hung_disk() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let gate = Arc::new(Gate::new(FencedReads::Refused));
     assert!(gate.set(GateState::Open { epoch: 1 }));
-    let a = TestNode::without_resources(folder.path(), 0);
+    let a = TestNode::without_resources(dir.path(), 0);
     let file = FileDevice::open(&a.disk, FileOptions::default()).unwrap();
     a.registry.insert("/dev/slow", Arc::new(GatedDevice::new(Arc::new(file), Arc::clone(&gate)))).unwrap();
     let a = a.attached_to("/dev/slow".into(), DiskOptions::default());
-    let (b, [one, two]) = (TestNode::start(folder.path(), 1), ports());
+    let (b, [one, two]) = (TestNode::start(dir.path(), 1), ports());
     a.device(DeviceAction::Primary { force: true });
     a.connect([one, two], false);
     b.connect([two, one], false);
-    [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+    [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are in sync", synced));
     // Put the extent in the activity log, so that later writes reach the peer even though the local disk hangs.
     a.open().write(0, &[3; 4096], false).unwrap();
     assert!(gate.set(GateState::Frozen { epoch: 2 }));
@@ -268,13 +268,13 @@ fn primary_detaches_a_hung_disk() {
     let device = a.open();
     device.write(4096, &[2; 4096], true).unwrap();
     assert_eq!(device.read(0, 8192).unwrap()[..], [[1; 4096], [2; 4096]].concat());
-    a.wait_for("it works with the peer's disk", |s| s.contains("disk:Diskless"));
+    a.wait_for("the node is diskless", |s| s.contains("disk:Diskless"));
     // The disk's stalled requests complete, and it is resynced with the writes that it missed.
     assert!(gate.set(GateState::Open { epoch: 3 }));
     let disk = "/dev/slow".to_owned();
     let (meta_disk, options) = (MetaDisk::Internal, DiskOptions::default());
     a.ask(&ReplicatorRequest::Attach { minor: 0, disk, meta_disk, options });
-    [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+    [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are in sync", synced));
     assert_eq!(a.bytes(0, 8192), b.bytes(0, 8192));
     a.stop();
     b.stop();
@@ -282,15 +282,15 @@ fn primary_detaches_a_hung_disk() {
 
 #[test]
 fn diskless_primary_waits_for_a_restarting_peer() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, [one, two]) = TestNode::two(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, [one, two]) = TestNode::two(dir.path());
     a.ask(&ReplicatorRequest::Detach { minor: 0, force: false });
     b.stop();
     a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
     std::thread::scope(|scope| {
         let node = &a;
         let write = scope.spawn(move || node.open().write(0, &[1; 4096], true));
-        let b = TestNode::start(folder.path(), 1);
+        let b = TestNode::start(dir.path(), 1);
         b.connect([two, one], false);
         write.join().unwrap().unwrap();
         assert_eq!(b.bytes(0, 4096), [1; 4096]);
@@ -303,8 +303,8 @@ fn diskless_primary_waits_for_a_restarting_peer() {
 
 #[test]
 fn device_grows_on_resize_once_both_disks_have_grown() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, _) = TestNode::two(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(dir.path());
     let size = || a.registry.get("/dev/drbd0").unwrap().geometry().size_bytes;
     let resize = || {
         a.device(DeviceAction::Resize { size_sectors: 0, assume_peer_has_space: false, assume_clean: false })
@@ -313,49 +313,49 @@ fn device_grows_on_resize_once_both_disks_have_grown() {
         let disk = std::fs::File::options().write(true).open(&node.disk).unwrap();
         disk.set_len(SIZE + (32 << 20)).unwrap();
         resize();
-        [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+        [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are in sync", synced));
         assert!(node.minor == 1 || size() < SIZE);
     }
-    a.wait_for("it grows", |_| size() > SIZE + (31 << 20));
+    a.wait_for("the device grows", |_| size() > SIZE + (31 << 20));
     a.stop();
     b.stop();
 }
 
 #[test]
 fn connection_is_established_once_its_address_becomes_available() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, [one, _]) = TestNode::two(folder.path());
-    let kept = a.replicator.kept();
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, [one, _]) = TestNode::two(dir.path());
+    let config = a.replicator.kept();
     a.stop();
     // The kernel may still hold the listener.
     let taken = wait_for_value("the port is free", || std::net::TcpListener::bind(("127.0.0.1", one)).ok());
-    let a = TestNode::without_resources(folder.path(), 0);
-    assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
+    let a = TestNode::without_resources(dir.path(), 0);
+    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
     drop(taken);
-    [&a, &b].into_iter().for_each(|node| node.wait_for("both have met", synced));
+    [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are connected", synced));
     a.stop();
     b.stop();
 }
 
 #[test]
 fn undersized_disk_is_rejected_and_io_continues_on_the_peer() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, _) = TestNode::two(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(dir.path());
     let device = a.open();
     device.write(SIZE - (2 << 20), &[7; 4096], true).unwrap();
     a.ask(&ReplicatorRequest::Detach { minor: 0, force: false });
     let attach = |bytes: u64| {
-        let disk = folder.path().join(format!("disk of {bytes}"));
+        let disk = dir.path().join(format!("disk of {bytes}"));
         create_with(&disk, bytes);
         let disk = disk.display().to_string();
         let options = DiskOptions::default();
         a.call(&ReplicatorRequest::Attach { minor: 0, disk, meta_disk: MetaDisk::Internal, options })
     };
-    let answer = attach(SIZE / 2);
-    assert!(answer.complaint.contains("(111)"), "{answer:?}");
+    let reply = attach(SIZE / 2);
+    assert!(reply.complaint.contains("(111)"), "{reply:?}");
     assert_eq!(device.read(SIZE - (2 << 20), 4096).unwrap()[..], [7; 4096]);
     assert_eq!(attach(SIZE).code, 0);
-    [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+    [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are in sync", synced));
     assert_eq!(a.bytes(SIZE - (2 << 20), 4096), [7; 4096]);
     a.stop();
     b.stop();
@@ -363,10 +363,10 @@ fn undersized_disk_is_rejected_and_io_continues_on_the_peer() {
 
 #[test]
 fn only_good_disk_stays_attached_after_resync_read_error() {
-    let folder = tempfile::tempdir().unwrap();
-    let metadata = folder.path().join("metadata");
+    let dir = tempfile::tempdir().unwrap();
+    let metadata = dir.path().join("metadata");
     create_at(&metadata, 1 << 20, MetadataLocation::Flexible, SIZE / 512);
-    let a = TestNode::without_resources(folder.path(), 0);
+    let a = TestNode::without_resources(dir.path(), 0);
     let disk = a.disk.display().to_string();
     let a = a.attached_on(disk, MetaDisk::Whole(metadata.display().to_string()));
     a.device(DeviceAction::Primary { force: true });
@@ -374,12 +374,16 @@ fn only_good_disk_stays_attached_after_resync_read_error() {
     device.write(1 << 20, &[7; 4096], true).unwrap();
     // Make the end of the disk unreadable.
     std::fs::File::options().write(true).open(&a.disk).unwrap().set_len(SIZE - (4 << 20)).unwrap();
-    create_with(&folder.path().join("disk1"), SIZE + (1 << 20));
-    let (b, [one, two]) = (TestNode::start(folder.path(), 1), ports());
+    create_with(&dir.path().join("disk1"), SIZE + (1 << 20));
+    let (b, [one, two]) = (TestNode::start(dir.path(), 1), ports());
     a.connect([one, two], false);
     b.connect([two, one], false);
-    b.wait_for("all else is copied", |s| s.contains("done:93.75") && s.contains("disk:Inconsistent"));
-    a.wait_for("the disk is there", |s| s.contains("disk:UpToDate") && s.contains("peer-disk:Inconsistent"));
+    b.wait_for("all readable blocks are resynced", |s| {
+        s.contains("done:93.75") && s.contains("disk:Inconsistent")
+    });
+    a.wait_for("the disk stays attached", |s| {
+        s.contains("disk:UpToDate") && s.contains("peer-disk:Inconsistent")
+    });
     for _ in 0..2 {
         assert_eq!(device.read(1 << 20, 4096).unwrap()[..], [7; 4096]);
         device.write(2 << 20, &[8; 4096], true).unwrap();
@@ -387,7 +391,7 @@ fn only_good_disk_stays_attached_after_resync_read_error() {
     assert_eq!(b.bytes(1 << 20, 4096), [7; 4096]);
     // The disk recovers.
     std::fs::File::options().write(true).open(&a.disk).unwrap().set_len(SIZE).unwrap();
-    a.wait_for("the rest comes by itself", synced);
+    a.wait_for("the resync resumes automatically", synced);
     a.stop();
     b.stop();
 }

@@ -13,7 +13,7 @@ use super::{TestNode, ports, synced};
 const MIB: u64 = 1 << 20;
 
 impl TestNode {
-    fn connect_so(&self, ports: [u16; 2], discard_my_data: bool, after_sb_0pri: AfterSb0Pri) {
+    fn connect_with_policy(&self, ports: [u16; 2], discard_my_data: bool, after_sb_0pri: AfterSb0Pri) {
         let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
         self.ask(&ReplicatorRequest::Connect {
             resource: "r0".into(),
@@ -63,14 +63,14 @@ impl TestNode {
 }
 
 /// Returns two nodes with identical data, both in StandAlone.
-fn pair(folder: &Path) -> ([TestNode; 2], [u16; 2]) {
-    let (a, b) = (TestNode::start(folder, 0), TestNode::start(folder, 1));
+fn pair(dir: &Path) -> ([TestNode; 2], [u16; 2]) {
+    let (a, b) = (TestNode::start(dir, 0), TestNode::start(dir, 1));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
-    b.wait_for("both count as equal", synced);
+    b.wait_for("both disks are up to date", synced);
     a.writes(&[(0, 40 * MIB)], 9);
     a.disconnect([one, two]);
     b.disconnect([two, one]);
@@ -79,8 +79,8 @@ fn pair(folder: &Path) -> ([TestNode; 2], [u16; 2]) {
 
 #[test]
 fn diverged_writes_are_listed_while_both_nodes_are_standalone() {
-    let folder = tempfile::tempdir().unwrap();
-    let ([a, b], _) = pair(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let ([a, b], _) = pair(dir.path());
     assert_eq!((a.written().bytes, a.written().ranges), (0, vec![]));
     a.writes(&[(0, 8192), (MIB, 4096)], 1);
     b.writes(&[(4096, 4096), (30 * MIB, 3 * MIB)], 2);
@@ -98,15 +98,18 @@ fn diverged_writes_are_listed_while_both_nodes_are_standalone() {
         let wanted = DiffRequest { resource: resource.into(), volume };
         a.replicator.written(&wanted).unwrap_err().to_string()
     };
-    assert!(wrong("r1", None).contains("no resource r1") && wrong("r0", Some(7)).contains("it has 0"));
+    assert!(
+        wrong("r1", None).contains("resource r1 does not exist")
+            && wrong("r0", Some(7)).contains("its volumes are: 0")
+    );
     a.stop();
     b.stop();
 }
 
 #[test]
 fn restart_during_resync_preserves_the_divergence_snapshot() {
-    let folder = tempfile::tempdir().unwrap();
-    let ([a, b], [one, two]) = pair(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let ([a, b], [one, two]) = pair(dir.path());
     a.writes(&[(2 * MIB, 30 * MIB)], 1);
     b.writes(&[(20 * MIB, 5 * MIB), (50 * MIB, 4096)], 2);
     let settings =
@@ -115,21 +118,21 @@ fn restart_during_resync_preserves_the_divergence_snapshot() {
         minor: 1,
         changes: OptionChanges { set_defaults: false, settings },
     });
-    a.connect_so([one, two], false, AfterSb0Pri::Disconnect);
-    b.connect_so([two, one], true, AfterSb0Pri::Disconnect);
+    a.connect_with_policy([one, two], false, AfterSb0Pri::Disconnect);
+    b.connect_with_policy([two, one], true, AfterSb0Pri::Disconnect);
     b.wait_for("a part of the resync", |_| b.versions().iter().any(|version| version.copied_bytes > MIB));
     let version = b.versions().remove(0);
     assert!(version.is_whole && version.own_bytes >= 5 * MIB + 4096, "{version:?}");
     let before = b.kept(&version);
     b.stop();
 
-    let b = TestNode::start(folder.path(), 1);
-    assert!(b.kept(&b.versions()[0]) == before, "a part was lost");
+    let b = TestNode::start(dir.path(), 1);
+    assert!(b.kept(&b.versions()[0]) == before, "the restart changed the snapshot");
     b.connect([two, one], false);
     b.wait_for("the rest of the resync", synced);
     let all = b.versions();
     assert!(all.len() == 1 && all[0].is_whole && all[0].copied_bytes >= 30 * MIB, "{all:?}");
-    assert!(a.bytes(0, 60 << 20) == b.bytes(0, 60 << 20), "both say that they are the same");
+    assert!(a.bytes(0, 60 << 20) == b.bytes(0, 60 << 20), "the disks differ although the nodes are in sync");
     // Later writes do not change the snapshot either.
     a.writes(&[(0, 60 * MIB)], 3);
     let mut expected = vec![0; version.size_bytes as usize];
@@ -145,7 +148,11 @@ fn restart_during_resync_preserves_the_divergence_snapshot() {
             && !Path::new(&version.file).exists()
     );
     assert!(
-        b.replicator.delete_divergence_snapshot(1).unwrap_err().to_string().contains("no kept version 1")
+        b.replicator
+            .delete_divergence_snapshot(1)
+            .unwrap_err()
+            .to_string()
+            .contains("divergence snapshot 1 does not exist")
     );
     a.writes(&[(0, MIB)], 4);
     assert_eq!(b.bytes(0, 4096), [4; 4096]);
@@ -155,23 +162,23 @@ fn restart_during_resync_preserves_the_divergence_snapshot() {
 
 #[test]
 fn snapshot_that_missed_disk_writes_never_returns_newer_data() {
-    let folder = tempfile::tempdir().unwrap();
-    let ([a, b], [one, two]) = pair(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let ([a, b], [one, two]) = pair(dir.path());
     let least = AfterSb0Pri::DiscardLeastChanges;
     a.writes(&[(0, 2 * MIB)], 1);
     b.writes(&[(0, MIB)], 2);
-    a.connect_so([one, two], false, least);
-    b.connect_so([two, one], false, least);
+    a.connect_with_policy([one, two], false, least);
+    b.connect_with_policy([two, one], false, least);
     b.wait_for("the resync", synced);
     assert!(b.versions()[0].is_whole);
     b.stop();
 
-    let (kept, away) = (folder.path().join("kept1"), folder.path().join("away"));
+    let (kept, away) = (dir.path().join("kept1"), dir.path().join("away"));
     std::fs::rename(&kept, &away).unwrap();
-    let b = TestNode::start(folder.path(), 1);
+    let b = TestNode::start(dir.path(), 1);
     let problems = b.replicator.list_divergence_snapshots().unwrap().problems;
-    assert!(problems.len() == 1 && problems[0].contains("this disk has kept versions"), "{problems:?}");
-    b.connect_so([two, one], false, least);
+    assert!(problems.len() == 1 && problems[0].contains("refers to divergence snapshots"), "{problems:?}");
+    b.connect_with_policy([two, one], false, least);
     b.wait_for("the connection", synced);
     a.writes(&[(10 * MIB, MIB)], 3);
     b.stop();
@@ -179,11 +186,11 @@ fn snapshot_that_missed_disk_writes_never_returns_newer_data() {
     let _ = std::fs::remove_dir_all(&kept);
     std::fs::rename(&away, &kept).unwrap();
     for _ in 0..2 {
-        let b = TestNode::start(folder.path(), 1);
+        let b = TestNode::start(dir.path(), 1);
         let version = b.versions().remove(0);
         assert!(version.is_cut_off && !version.is_whole, "{version:?}");
         let device = BlockingDevice::open(b.registry.get(&version.device).unwrap()).unwrap();
-        assert_eq!(device.read(0, 4096).unwrap()[..], [2; 4096], "that was copied");
+        assert_eq!(device.read(0, 4096).unwrap()[..], [2; 4096], "copied blocks must stay readable");
         assert!(device.read(10 * MIB, 4096).is_err() && device.read(30 * MIB, 4096).is_err());
         b.stop();
     }
@@ -192,31 +199,29 @@ fn snapshot_that_missed_disk_writes_never_returns_newer_data() {
 
 #[test]
 fn snapshot_is_incomplete_if_a_later_one_it_needs_is_missing() {
-    let folder = tempfile::tempdir().unwrap();
-    let ([a, mut b], [one, two]) = pair(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let ([a, mut b], [one, two]) = pair(dir.path());
     let least = AfterSb0Pri::DiscardLeastChanges;
     for round in 1..=2 {
         a.writes(&[(0, 2 * MIB)], 10 + round);
         b.writes(&[(u64::from(round) * 10 * MIB, MIB)], round);
-        a.connect_so([one, two], false, least);
-        b.connect_so([two, one], false, least);
+        a.connect_with_policy([one, two], false, least);
+        b.connect_with_policy([two, one], false, least);
         b.wait_for("the resync", synced);
         a.disconnect([one, two]);
         b.disconnect([two, one]);
     }
-    assert!(
-        b.replicator.delete_divergence_snapshot(2).unwrap_err().to_string().contains("drop 1` comes first")
-    );
+    assert!(b.replicator.delete_divergence_snapshot(2).unwrap_err().to_string().contains("drop 1` first"));
     let before = b.kept(&b.versions()[0]);
-    for is_there in [true, false] {
+    for exists in [true, false] {
         b.stop();
-        if !is_there {
-            std::fs::remove_file(folder.path().join("kept1/2")).unwrap();
+        if !exists {
+            std::fs::remove_file(dir.path().join("kept1/2")).unwrap();
         }
-        b = TestNode::start(folder.path(), 1);
+        b = TestNode::start(dir.path(), 1);
         let first = b.versions().remove(0);
-        assert_eq!((first.id, first.is_whole), (1, is_there));
-        if is_there {
+        assert_eq!((first.id, first.is_whole), (1, exists));
+        if exists {
             assert!(b.kept(&first) == before);
         }
     }
@@ -226,13 +231,13 @@ fn snapshot_is_incomplete_if_a_later_one_it_needs_is_missing() {
 
 #[test]
 fn auto_recovery_takes_a_snapshot_and_resyncs_even_if_that_fails() {
-    let folder = tempfile::tempdir().unwrap();
-    let ([a, b], [one, two]) = pair(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let ([a, b], [one, two]) = pair(dir.path());
     a.writes(&[(0, 2 * MIB)], 1);
     b.writes(&[(0, 4096)], 2);
     let least = AfterSb0Pri::DiscardLeastChanges;
-    a.connect_so([one, two], false, least);
-    b.connect_so([two, one], false, least);
+    a.connect_with_policy([one, two], false, least);
+    b.connect_with_policy([two, one], false, least);
     b.wait_for("the resync", synced);
     let all = b.versions();
     assert!(all.len() == 1 && a.versions().is_empty(), "{all:?}");
@@ -243,14 +248,14 @@ fn auto_recovery_takes_a_snapshot_and_resyncs_even_if_that_fails() {
     b.disconnect([two, one]);
     a.writes(&[(0, 4096)], 3);
     b.writes(&[(0, 2 * MIB)], 4);
-    assert!(!folder.path().join("kept0").exists());
-    std::fs::write(folder.path().join("kept0"), "").unwrap();
-    a.connect_so([one, two], false, least);
-    b.connect_so([two, one], false, least);
+    assert!(!dir.path().join("kept0").exists());
+    std::fs::write(dir.path().join("kept0"), "").unwrap();
+    a.connect_with_policy([one, two], false, least);
+    b.connect_with_policy([two, one], false, least);
     a.wait_for("the resync", synced);
     assert_eq!(a.bytes(0, 4096), [4; 4096]);
     let kept = a.replicator.list_divergence_snapshots().unwrap();
-    assert!(kept.versions.is_empty() && kept.problems[0].contains("are NOT kept"), "{kept:?}");
+    assert!(kept.versions.is_empty() && kept.problems[0].contains("is NOT retained"), "{kept:?}");
     assert!(b.kept(&all[0])[..8192] == [[2; 4096], [9; 4096]].concat());
     a.stop();
     b.stop();

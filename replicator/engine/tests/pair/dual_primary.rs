@@ -32,15 +32,15 @@ pub struct MockCluster {
     pub plain: AtomicBool,
     /// The peer's most recent incarnation that has ended.
     pub ended: Mutex<Option<NodeIncarnation>>,
-    pub heard: Mutex<Vec<ReplicaEvent>>,
+    pub events: Mutex<Vec<ReplicaEvent>>,
 }
 
 /// Returns the mocks for two nodes of one cluster.
-pub fn courts() -> [Arc<MockCluster>; 2] {
+pub fn mock_clusters() -> [Arc<MockCluster>; 2] {
     [1, 2].map(|me| {
-        let (name, ended, heard) = (Mutex::new("c"), Mutex::default(), Mutex::default());
+        let (name, ended, events) = (Mutex::new("c"), Mutex::default(), Mutex::default());
         let [acts, has_service, plain] = [true, false, false].map(AtomicBool::new);
-        Arc::new(MockCluster { me, name, acts, has_service, key: AtomicU8::new(1), plain, ended, heard })
+        Arc::new(MockCluster { me, name, acts, has_service, key: AtomicU8::new(1), plain, ended, events })
     })
 }
 
@@ -64,11 +64,11 @@ impl ClusterInterface for MockCluster {
             return Ok(EncryptionMode::Plain);
         }
         let cluster = (*self.name.lock().unwrap()).to_owned();
-        let life =
+        let incarnation =
             NodeIncarnation { cluster, node: NodeId(self.me), incarnation: Incarnation(1), epoch: Epoch(1) };
         let terms = HandshakeParams {
             key: ClusterKey([key; 32]),
-            own: NodeIdentity { life, name: format!("node{}", self.me) },
+            own: NodeIdentity { life: incarnation, name: format!("node{}", self.me) },
             peer: (NodeId(3 - self.me), format!("node{}", 3 - self.me)),
             ended: None,
             ciphers: Cipher::preferred_on_this_host().to_vec(),
@@ -82,26 +82,26 @@ impl ClusterInterface for MockCluster {
     }
 
     fn ended(&self, node: NodeId) -> Option<NodeIncarnation> {
-        self.ended.lock().unwrap().clone().filter(|life| life.node == node)
+        self.ended.lock().unwrap().clone().filter(|incarnation| incarnation.node == node)
     }
 
     fn may_act(&self) -> bool {
         self.acts.load(Ordering::Acquire)
     }
 
-    fn hear(&self, happened: ReplicaEvent) {
-        self.heard.lock().unwrap().push(happened);
+    fn hear(&self, event: ReplicaEvent) {
+        self.events.lock().unwrap().push(event);
     }
 }
 
 impl MockCluster {
     pub fn waits_for(&self, what: &ReplicaEvent) {
-        wait_for_state(&format!("{what:?}"), || &self.heard, |heard| heard.lock().unwrap().contains(what));
+        wait_for_state(&format!("{what:?}"), || &self.events, |events| events.lock().unwrap().contains(what));
     }
 }
 
-pub fn two_primaries(folder: &Path, courts: &[Arc<MockCluster>; 2]) -> [TestNode; 2] {
-    let [a, b] = [0, 1].map(|n| TestNode::start_in(folder, n, courts[n as usize].clone()));
+pub fn two_primaries(dir: &Path, mock_clusters: &[Arc<MockCluster>; 2]) -> [TestNode; 2] {
+    let [a, b] = [0, 1].map(|n| TestNode::start_in(dir, n, mock_clusters[n as usize].clone()));
     let [one, two] = ports();
     a.connect([one, two], true);
     // The cluster's verdict may arrive before the connect request.
@@ -111,12 +111,12 @@ pub fn two_primaries(folder: &Path, courts: &[Arc<MockCluster>; 2]) -> [TestNode
     assert_eq!(
         a.device(DeviceAction::ConnectionState),
         "WFConnection\n",
-        "nobody said that the peer is a member"
+        "the cluster has not admitted the peer yet"
     );
     a.replicator.apply_verdict("r0", &ClusterVerdict::PeerIsMember);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
-    b.wait_for("both count as equal", synced);
+    b.wait_for("both disks are up to date", synced);
     for node in [&a, &b] {
         node.device(DeviceAction::Primary { force: false });
     }
@@ -125,8 +125,8 @@ pub fn two_primaries(folder: &Path, courts: &[Arc<MockCluster>; 2]) -> [TestNode
 
 #[test]
 fn cluster_verdict_decides_which_of_two_primaries_continues() {
-    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
-    let [a, b] = two_primaries(folder.path(), &courts);
+    let (dir, mock_clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
+    let [a, b] = two_primaries(dir.path(), &mock_clusters);
     let on_b = b.open();
     on_b.write(0, &[1; 4096], false).unwrap();
 
@@ -134,43 +134,45 @@ fn cluster_verdict_decides_which_of_two_primaries_continues() {
     for node in [&a, &b] {
         node.replicator.apply_verdict("r0", &ClusterVerdict::Apart);
     }
-    courts.iter().for_each(|court| court.waits_for(&ReplicaEvent::Apart { resource: "r0".into() }));
+    mock_clusters
+        .iter()
+        .for_each(|cluster| cluster.waits_for(&ReplicaEvent::Apart { resource: "r0".into() }));
     // An engine that stalls for longer than a call's timeout still gives the right answer.
-    assert!(a.home.run(|_| std::thread::sleep(Duration::from_secs(6))));
+    assert!(a.reactor_thread.run(|_| std::thread::sleep(Duration::from_secs(6))));
     assert!(a.replicator.awaits_cluster_verdict("r0"));
     let apart = AtomicBool::new(true);
     std::thread::scope(|scope| {
-        let goes_on = scope.spawn(|| {
+        let survivor = scope.spawn(|| {
             a.open().write(0, &[2; 4096], false).unwrap();
-            assert!(!apart.load(Ordering::Acquire), "a write was answered while the peer could go on");
+            assert!(!apart.load(Ordering::Acquire), "a write completed before the peer was fenced");
         });
-        let is_over = scope.spawn(|| b.open().write(4096, &[3; 4096], false).unwrap_err().kind);
+        let finished = scope.spawn(|| b.open().write(4096, &[3; 4096], false).unwrap_err().kind);
         std::thread::sleep(Duration::from_millis(100));
-        b.replicator.apply_verdict("r0", &ClusterVerdict::GiveUp("the other one goes on".into()));
-        assert_eq!(is_over.join().unwrap(), IoErrorKind::Fenced);
+        b.replicator.apply_verdict("r0", &ClusterVerdict::GiveUp("the peer continues alone".into()));
+        assert_eq!(finished.join().unwrap(), IoErrorKind::Fenced);
         apart.store(false, Ordering::Release);
         a.replicator.apply_verdict("r0", &ClusterVerdict::Harmless);
-        goes_on.join().unwrap();
+        survivor.join().unwrap();
     });
-    courts[1].waits_for(&ReplicaEvent::Closed { device: "/dev/drbd1".into() });
+    mock_clusters[1].waits_for(&ReplicaEvent::Closed { device: "/dev/drbd1".into() });
 
     // The demoted node returns with its peer's data, and its old handles stay invalid.
     for node in [&a, &b] {
         node.replicator.apply_verdict("r0", &ClusterVerdict::PeerIsMember);
     }
-    b.wait_for("it is primary again", |s| s.contains("r0 role:Primary") && synced(s));
+    b.wait_for("the node is primary again", |s| s.contains("r0 role:Primary") && synced(s));
     assert_eq!(on_b.read(0, 4096).unwrap_err().kind, IoErrorKind::Fenced);
     assert_eq!(b.open().read(0, 4096).unwrap()[..], [2; 4096]);
     assert!(a.bytes(0, 1 << 20) == b.bytes(0, 1 << 20));
 
     // A node without a valid lease completes no request, even though both disks have the write.
-    courts[0].acts.store(false, Ordering::Release);
+    mock_clusters[0].acts.store(false, Ordering::Release);
     std::thread::scope(|scope| {
         let held = scope.spawn(|| a.open().write(8192, &[4; 4096], false));
         wait_for("the write reaches the peer", || b.bytes(8192, 4096) == [4; 4096]);
         std::thread::sleep(Duration::from_millis(200));
         assert!(!held.is_finished());
-        courts[0].acts.store(true, Ordering::Release);
+        mock_clusters[0].acts.store(true, Ordering::Release);
         held.join().unwrap().unwrap();
     });
     drop(on_b);
@@ -181,16 +183,16 @@ fn cluster_verdict_decides_which_of_two_primaries_continues() {
 /// A paused node resumes. Its target submits old commands while its replicator receives the verdict to demote.
 #[test]
 fn requests_racing_with_io_gate_close_fail_as_fenced() {
-    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
-    let [a, b] = two_primaries(folder.path(), &courts);
-    let (go_on, held) = std::sync::mpsc::channel::<()>();
-    assert!(b.home.run(move |_| held.recv().unwrap()));
+    let (dir, mock_clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
+    let [a, b] = two_primaries(dir.path(), &mock_clusters);
+    let (release, held) = std::sync::mpsc::channel::<()>();
+    assert!(b.reactor_thread.run(move |_| held.recv().unwrap()));
     std::thread::scope(|scope| {
         let (sender, receiver) = std::sync::mpsc::channel();
         let replicator = &b.replicator;
         scope.spawn(move || {
             sender.send(std::fs::canonicalize("/proc/thread-self/stat").unwrap()).unwrap();
-            replicator.apply_verdict("r0", &ClusterVerdict::GiveUp("the other one goes on".into()));
+            replicator.apply_verdict("r0", &ClusterVerdict::GiveUp("the peer continues alone".into()));
         });
         // The thread sleeps once it has queued its message and waits for the reply.
         let stat = receiver.recv().unwrap();
@@ -198,7 +200,7 @@ fn requests_racing_with_io_gate_close_fail_as_fenced() {
         let write = scope.spawn(|| b.open().write(0, &[3; 4096], false).unwrap_err().kind);
         let read = scope.spawn(|| b.open().read(0, 4096).unwrap_err().kind);
         std::thread::sleep(Duration::from_millis(100));
-        go_on.send(()).unwrap();
+        release.send(()).unwrap();
         assert_eq!([write, read].map(|user| user.join().unwrap()), [IoErrorKind::Fenced; 2]);
     });
     a.stop();
@@ -207,19 +209,19 @@ fn requests_racing_with_io_gate_close_fail_as_fenced() {
 
 #[test]
 fn io_gate_stays_closed_until_all_user_threads_acknowledge() {
-    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
-    let [a, b] = two_primaries(folder.path(), &courts);
+    let (dir, mock_clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
+    let [a, b] = two_primaries(dir.path(), &mock_clusters);
     // This channel's thread never checks the gate, so the gate must assume that it has a request in flight.
     let ring = Ring::new().unwrap();
     let slow = b.registry.get("/dev/drbd1").unwrap().open(&ring.channel_context()).unwrap();
-    b.replicator.apply_verdict("r0", &ClusterVerdict::GiveUp("the other one goes on".into()));
-    courts[1].heard.lock().unwrap().clear();
+    b.replicator.apply_verdict("r0", &ClusterVerdict::GiveUp("the peer continues alone".into()));
+    mock_clusters[1].events.lock().unwrap().clear();
     a.replicator.apply_verdict("r0", &ClusterVerdict::Harmless);
     [&a, &b].into_iter().for_each(|node| node.replicator.apply_verdict("r0", &ClusterVerdict::PeerIsMember));
-    b.wait_for("it is primary again", |s| s.contains("r0 role:Primary") && synced(s));
+    b.wait_for("the node is primary again", |s| s.contains("r0 role:Primary") && synced(s));
     assert_eq!(b.open().read(0, 4096).unwrap_err().kind, IoErrorKind::Fenced);
     drop(slow);
-    courts[1].waits_for(&ReplicaEvent::Opened { device: "/dev/drbd1".into() });
+    mock_clusters[1].waits_for(&ReplicaEvent::Opened { device: "/dev/drbd1".into() });
     b.open().read(0, 4096).unwrap();
     a.stop();
     b.stop();

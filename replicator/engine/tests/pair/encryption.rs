@@ -13,7 +13,7 @@ use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 use replicator_conf::{HostAddress, TransportFamily};
 use testkit::wait::wait_for_state;
 
-use super::{TestNode, courts, ports, synced};
+use super::{TestNode, mock_clusters, ports, synced};
 
 impl TestNode {
     /// Waits until `found` accepts the connection's cipher and its error message.
@@ -24,7 +24,7 @@ impl TestNode {
         });
     }
 
-    fn complains(&self, words: &str) {
+    fn wait_for_error(&self, words: &str) {
         self.connection(words, |_, complaint| complaint.contains(words));
     }
 }
@@ -36,39 +36,39 @@ fn address(port: u16) -> HostAddress {
 fn both_encrypted(nodes: [&TestNode; 2]) {
     let cipher = Cipher::preferred_on_this_host()[0].to_string();
     for node in nodes {
-        node.connection("it is encrypted", |with, _| with == Some(&*cipher));
+        node.connection("the connection is encrypted", |with, _| with == Some(&*cipher));
     }
 }
 
 #[test]
 fn cluster_nodes_connect_encrypted_or_report_key_mismatch() {
-    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
-    let [a, b] = [0, 1].map(|n| TestNode::start_in(folder.path(), n, courts[n as usize].clone()));
+    let (dir, mock_clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
+    let [a, b] = [0, 1].map(|n| TestNode::start_in(dir.path(), n, mock_clusters[n as usize].clone()));
     let [one, two] = ports();
-    courts[1].key.store(2, Ordering::Release);
+    mock_clusters[1].key.store(2, Ordering::Release);
     a.connect([one, two], false);
     b.connect([two, one], false);
     for node in [&a, &b] {
-        node.complains("has another cluster key");
+        node.wait_for_error("has a different cluster key");
     }
     // The nodes retry automatically, so neither needs a new connect request.
-    *courts[1].name.lock().unwrap() = "other";
-    courts[1].key.store(1, Ordering::Release);
-    a.complains("calls itself node2 (other/2/1/1), where drbd.conf means node2 (c/2)");
-    b.complains("calls itself node1 (c/1/1/1), where drbd.conf means node1 (other/1)");
+    *mock_clusters[1].name.lock().unwrap() = "other";
+    mock_clusters[1].key.store(1, Ordering::Release);
+    a.wait_for_error("identifies itself as node2 (other/2/1/1), but drbd.conf expects node2 (c/2)");
+    b.wait_for_error("identifies itself as node1 (c/1/1/1), but drbd.conf expects node1 (other/1)");
     // The second node has been fenced, and does not know it.
-    *courts[0].ended.lock().unwrap() = Some("c/2/1/4".parse().unwrap());
-    *courts[1].name.lock().unwrap() = "c";
-    a.complains("node2 is there as c/2/1/1, and that life of it is over since c/2/1/4");
-    b.complains("node1 refuses this node: node2 is there as c/2/1/1");
-    *courts[0].ended.lock().unwrap() = None;
+    *mock_clusters[0].ended.lock().unwrap() = Some("c/2/1/4".parse().unwrap());
+    *mock_clusters[1].name.lock().unwrap() = "c";
+    a.wait_for_error("node2 connected as incarnation c/2/1/1, but its incarnations up to c/2/1/4 have ended");
+    b.wait_for_error("node1 rejected this node: node2 connected as incarnation c/2/1/1");
+    *mock_clusters[0].ended.lock().unwrap() = None;
     both_encrypted([&a, &b]);
-    a.wait_for("both know of each other", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::Primary { force: true });
     for n in 0..4 {
         a.open().write(n << 20, &vec![n as u8 + 1; 1 << 20], false).unwrap();
     }
-    b.wait_for("all is copied", synced);
+    b.wait_for("the initial sync", synced);
     assert!(a.bytes(0, 4 << 20) == b.bytes(0, 4 << 20));
     a.stop();
     b.stop();
@@ -76,28 +76,28 @@ fn cluster_nodes_connect_encrypted_or_report_key_mismatch() {
 
 #[test]
 fn plaintext_peer_is_accepted_only_if_allowed_and_until_it_encrypts() {
-    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
-    let [a, b] = [0, 1].map(|n| TestNode::start_in(folder.path(), n, courts[n as usize].clone()));
+    let (dir, mock_clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
+    let [a, b] = [0, 1].map(|n| TestNode::start_in(dir.path(), n, mock_clusters[n as usize].clone()));
     let [one, two] = ports();
-    courts[1].key.store(0, Ordering::Release);
+    mock_clusters[1].key.store(0, Ordering::Release);
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.complains("speaks plain DRBD");
-    b.complains("the peer encrypts its connections");
-    courts[0].plain.store(true, Ordering::Release);
-    a.wait_for("both know of each other", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for_error("uses unencrypted DRBD");
+    b.wait_for_error("the peer encrypts its connections");
+    mock_clusters[0].plain.store(true, Ordering::Release);
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     for node in [&a, &b] {
-        node.connection("it is plain", |with, complaint| (with, complaint) == (None, ""));
+        node.connection("the connection is unencrypted", |with, complaint| (with, complaint) == (None, ""));
     }
     a.device(DeviceAction::Primary { force: true });
-    b.wait_for("all is copied", synced);
+    b.wait_for("the initial sync", synced);
     // The peer is upgraded, without any change on this node.
     b.ask(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
-    courts[1].key.store(1, Ordering::Release);
+    mock_clusters[1].key.store(1, Ordering::Release);
     b.connect([two, one], false);
     both_encrypted([&a, &b]);
-    courts[0].waits_for(&ReplicaEvent::Encrypted { peer: NodeId(2) });
-    a.wait_for("both have the same", synced);
+    mock_clusters[0].waits_for(&ReplicaEvent::Encrypted { peer: NodeId(2) });
+    a.wait_for("the nodes are in sync", synced);
     a.stop();
     b.stop();
 }
@@ -174,8 +174,8 @@ impl CorruptingProxy {
 
 #[test]
 fn data_corrupted_in_transit_is_never_written_to_disk() {
-    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
-    let [a, b] = [0, 1].map(|n| TestNode::start_in(folder.path(), n, courts[n as usize].clone()));
+    let (dir, mock_clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
+    let [a, b] = [0, 1].map(|n| TestNode::start_in(dir.path(), n, mock_clusters[n as usize].clone()));
     let [one, two] = ports();
     // Corrupt the first node's traffic, whichever node made the connection.
     let refuses = Arc::new(AtomicBool::new(false));
@@ -183,16 +183,16 @@ fn data_corrupted_in_transit_is_never_written_to_disk() {
     a.connect([one, between[0].port], false);
     b.connect([two, between[1].port], false);
     both_encrypted([&a, &b]);
-    a.wait_for("both know of each other", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::Primary { force: true });
-    b.wait_for("all is copied", synced);
+    b.wait_for("the initial sync", synced);
     between.iter().for_each(|between| between.changes_from.store(20_000, Ordering::Release));
     a.open().write(0, &vec![7; 4 << 20], false).unwrap();
-    b.complains("was changed on its way");
+    b.wait_for_error("was modified in transit");
     between.iter().for_each(|between| between.changes_from.store(0, Ordering::Release));
     refuses.store(false, Ordering::Release);
-    a.wait_for("both have the same", synced);
-    b.wait_for("both have the same", synced);
+    a.wait_for("the nodes are in sync", synced);
+    b.wait_for("the nodes are in sync", synced);
     assert!(b.bytes(0, 4 << 20) == vec![7; 4 << 20]);
     a.stop();
     b.stop();

@@ -43,16 +43,16 @@ fn exit_code_of_fence_peer_decides_whether_a_consistent_disk_is_promoted() {
             (start(directory.path(), 0, &handlers), TestNode::start(directory.path(), 1), ports());
         a.connect([one, two], false);
         b.connect([two, one], false);
-        a.wait_for("both have met", |status| status.contains("peer-disk:Inconsistent"));
+        a.wait_for("the nodes are connected", |status| status.contains("peer-disk:Inconsistent"));
         a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
         a.stop();
         b.stop();
         let a = start(directory.path(), 0, &handlers);
         handlers.fence_code.store(code, Ordering::SeqCst);
-        let answer =
+        let reply =
             a.call(&ReplicatorRequest::Device { minor: 0, action: DeviceAction::Primary { force: false } });
         assert_eq!(
-            (answer.code, a.device(DeviceAction::DiskState).as_str()),
+            (reply.code, a.device(DeviceAction::DiskState).as_str()),
             (exit, disks),
             "exit code {code}"
         );

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use block::{FencedReads, Gate, GateState, GatedDevice};
-use dual_primary::courts;
+use dual_primary::mock_clusters;
 use node::{HANDLER_CALLS, SIZE, TestNode, create_at, create_with, handler, ports, synced};
 use plinth_replicator_engine::show;
 use reactor::{BlockingDevice, FileDevice, FileOptions};
@@ -30,12 +30,12 @@ use testkit::wait::{wait_for, wait_for_state};
 
 #[test]
 fn writes_are_replicated_and_missed_writes_are_resynced() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     assert_eq!(a.device(DeviceAction::DiskState), "Inconsistent/Inconsistent\n");
     // The initial sync copies everything, and preserves holes.
     a.device(DeviceAction::Primary { force: true });
@@ -62,7 +62,7 @@ fn writes_are_replicated_and_missed_writes_are_resynced() {
     for block in (0..4000_u64).step_by(2) {
         device.write((16 << 20) + block * 4096, &[block as u8; 4096], false).unwrap();
     }
-    let b = TestNode::start(folder.path(), 1);
+    let b = TestNode::start(dir.path(), 1);
     b.connect([two, one], false);
     a.wait_for("the second sync", synced);
     b.wait_for("the second sync", synced);
@@ -79,20 +79,20 @@ fn writes_are_replicated_and_missed_writes_are_resynced() {
         "{done:?}"
     );
     a.ask(&ReplicatorRequest::Down { resource: "r0".into() });
-    listeners_heard(&a);
+    assert_events_in_order(&a);
     assert!(a.registry.names().is_empty() && a.replicator.kept().requests.is_empty());
     a.stop();
     b.stop();
 }
 
 /// Checks that the event log has the expected events in order, from creation to destruction.
-fn listeners_heard(node: &TestNode) {
+fn assert_events_in_order(node: &TestNode) {
     // The log still holds all events, and they have the most recent sequence numbers.
     let log = node.replicator.news();
     let first =
         (0..4096).map(|n| log.next() - n).take_while(|n| !log.read(*n, Duration::ZERO).is_reset).last();
-    let news = log.read(first.unwrap(), Duration::ZERO);
-    let mut texts = news.events.iter().map(|event| event.text.as_str());
+    let batch = log.read(first.unwrap(), Duration::ZERO);
+    let mut texts = batch.events.iter().map(|event| event.text.as_str());
     let peer = "peer-node-id:0 conn-name:peer";
     for text in [
         "create resource name:r0 role:Secondary suspended:no".to_owned(),
@@ -106,10 +106,10 @@ fn listeners_heard(node: &TestNode) {
         "change resource name:r0 role:Secondary".to_owned(),
         "destroy resource name:r0".to_owned(),
     ] {
-        let all = || news.events.iter().map(|event| event.text.clone() + "\n").collect::<String>();
+        let all = || batch.events.iter().map(|event| event.text.clone() + "\n").collect::<String>();
         assert!(
-            texts.any(|heard| heard.starts_with(&text)),
-            "{text} is not where it should be in\n{}",
+            texts.any(|event| event.starts_with(&text)),
+            "{text} is missing or out of order in\n{}",
             all()
         );
     }
@@ -117,14 +117,14 @@ fn listeners_heard(node: &TestNode) {
 
 #[test]
 fn two_primaries_see_each_others_writes() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], true);
     b.connect([two, one], true);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
-    b.wait_for("both count as equal", synced);
+    b.wait_for("both disks are up to date", synced);
     a.device(DeviceAction::Primary { force: false });
     b.device(DeviceAction::Primary { force: false });
     assert_eq!(b.device(DeviceAction::Role), "Primary/Primary\n");
@@ -147,12 +147,12 @@ fn two_primaries_see_each_others_writes() {
 
 #[test]
 fn verify_mismatches_are_repaired_and_disconnect_is_graceful() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     a.device(DeviceAction::Primary { force: false });
     a.open().write(0, &vec![1; 40_960], true).unwrap();
@@ -196,35 +196,35 @@ fn verify_mismatches_are_repaired_and_disconnect_is_graceful() {
 
 #[test]
 fn restarted_primary_rejects_writes_if_peer_was_promoted() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     a.device(DeviceAction::Primary { force: false });
     // The first daemon shuts down cleanly, and the next one crashes.
-    let mut kept = a.replicator.kept();
+    let mut config = a.replicator.kept();
     a.replicator.stand_down(Duration::from_secs(10));
     a.stop();
     for _ in 0..2 {
-        let a = TestNode::without_resources(folder.path(), 0);
-        assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
+        let a = TestNode::without_resources(dir.path(), 0);
+        assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
         // This write is submitted before or during the handshake with the peer.
         a.open().write(0, &[5; 4096], false).unwrap();
         assert_eq!(
             (a.device(DeviceAction::Role), b.bytes(0, 4096)),
             ("Primary/Secondary\n".into(), vec![5; 4096])
         );
-        kept = a.replicator.kept();
+        config = a.replicator.kept();
         a.stop();
     }
     b.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
     b.device(DeviceAction::Primary { force: false });
     b.open().write(0, &[6; 4096], false).unwrap();
-    let a = TestNode::without_resources(folder.path(), 0);
-    assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
+    let a = TestNode::without_resources(dir.path(), 0);
+    assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
     assert!(a.open().write(0, &[7; 4096], false).is_err());
     a.wait_for("the resync", synced);
     assert_eq!(
@@ -237,12 +237,12 @@ fn restarted_primary_rejects_writes_if_peer_was_promoted() {
 
 #[test]
 fn both_disks_grow_while_the_device_is_in_use() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     a.device(DeviceAction::Primary { force: false });
     let device = a.open();
@@ -273,8 +273,8 @@ fn both_disks_grow_while_the_device_is_in_use() {
 
 #[test]
 fn resync_respects_configured_rate() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
     // At this rate, the 63 MiB cannot be copied before the test checks the progress.
     let settings =
         vec![("c-plan-ahead".to_owned(), "0".to_owned()), ("resync-rate".to_owned(), "100k".to_owned())];
@@ -283,7 +283,7 @@ fn resync_respects_configured_rate() {
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::Primary { force: true });
     let left = || b.replicator.view().unwrap()[0].volumes[0].out_of_sync_bytes.unwrap();
     b.wait_for("the resync", |s| s.contains("SyncTarget"));
@@ -301,22 +301,22 @@ fn resync_respects_configured_rate() {
 
 #[test]
 fn restore_waits_for_previous_process_to_release_resources() {
-    let folder = tempfile::tempdir().unwrap();
-    let (old, new) = (TestNode::start(folder.path(), 0), TestNode::without_resources(folder.path(), 0));
-    let kept = old.replicator.kept();
+    let dir = tempfile::tempdir().unwrap();
+    let (old, new) = (TestNode::start(dir.path(), 0), TestNode::without_resources(dir.path(), 0));
+    let config = old.replicator.kept();
     let end = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(200));
         old.stop();
     });
-    assert_eq!(new.replicator.restore(&kept), Vec::<String>::new());
+    assert_eq!(new.replicator.restore(&config), Vec::<String>::new());
     end.join().unwrap();
     assert_eq!(new.device(DeviceAction::DiskState), "Inconsistent/DUnknown\n");
     new.stop();
 }
 #[test]
 fn two_initial_primaries_are_reconciled_by_full_resync() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
     for (node, byte) in [(&a, 1), (&b, 2)] {
         node.device(DeviceAction::Primary { force: true });
         node.open().write(1 << 20, &[byte; 4096], true).unwrap();
@@ -328,7 +328,9 @@ fn two_initial_primaries_are_reconciled_by_full_resync() {
     a.connect([one, two], false);
     b.connect([two, one], false);
     for node in [&a, &b] {
-        node.wait_for("nothing is merged", |_| node.device(DeviceAction::ConnectionState) == "StandAlone\n");
+        node.wait_for("the connection is refused", |_| {
+            node.device(DeviceAction::ConnectionState) == "StandAlone\n"
+        });
     }
     b.device(DeviceAction::Secondary);
     let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
@@ -349,7 +351,7 @@ fn two_initial_primaries_are_reconciled_by_full_resync() {
         tentative: false,
     });
     b.wait_for("the resync", synced);
-    assert!(a.bytes(0, 60 << 20) == b.bytes(0, 60 << 20), "both say that they are the same");
+    assert!(a.bytes(0, 60 << 20) == b.bytes(0, 60 << 20), "the disks differ although the nodes are in sync");
     // Two primaries may connect only if dual primary is allowed.
     b.ask(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
     b.device(DeviceAction::Primary { force: false });
@@ -361,7 +363,7 @@ fn two_initial_primaries_are_reconciled_by_full_resync() {
 
 #[test]
 fn failed_or_late_fence_handler_does_not_resume_io() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     // Each run of the handler waits for its exit code.
     let (begun, runs) = std::sync::mpsc::channel();
     let handler = move |name: &str, _: u32| {
@@ -371,18 +373,18 @@ fn failed_or_late_fence_handler_does_not_resume_io() {
         }
         code.recv().unwrap_or_default()
     };
-    let a = TestNode::of_cluster(folder.path(), 0, Arc::new(()), Arc::new(handler));
+    let a = TestNode::of_cluster(dir.path(), 0, Arc::new(()), Arc::new(handler));
     let a = a.attached(DiskOptions { fencing: Fencing::ResourceAndStonith, ..DiskOptions::default() });
     let [one, two] = ports();
     a.connect([one, two], false);
     let come = || {
-        let b = TestNode::start(folder.path(), 1);
+        let b = TestNode::start(dir.path(), 1);
         b.connect([two, one], false);
         b
     };
     let next_run = || runs.recv_timeout(Duration::from_secs(30)).expect("a lost peer is fenced");
     let b = come();
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     a.device(DeviceAction::Primary { force: false });
     // The peer returns before the first run ends, and is then lost again.
@@ -392,9 +394,9 @@ fn failed_or_late_fence_handler_does_not_resume_io() {
     a.wait_for("the peer is back", synced);
     b.stop();
     let second = next_run();
-    let waits = |is_over: &std::thread::ScopedJoinHandle<'_, ()>| {
+    let waits = |finished: &std::thread::ScopedJoinHandle<'_, ()>| {
         std::thread::sleep(Duration::from_millis(200));
-        assert!(!is_over.is_finished(), "a write was answered while the peer could go on");
+        assert!(!finished.is_finished(), "a write completed before the peer was fenced");
     };
     std::thread::scope(|scope| {
         let write = scope.spawn(|| a.open().write(0, &[1; 4096], false).unwrap());
@@ -417,10 +419,10 @@ fn failed_or_late_fence_handler_does_not_resume_io() {
 
 #[test]
 fn device_size_limit_can_be_raised_and_removed() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let options = DiskOptions { size_sectors: 65536, ..DiskOptions::default() };
-    let a = TestNode::without_resources(folder.path(), 0).attached(options);
-    let b = TestNode::start(folder.path(), 1);
+    let a = TestNode::without_resources(dir.path(), 0).attached(options);
+    let b = TestNode::start(dir.path(), 1);
     let sectors = |node: &TestNode| {
         let device = node.registry.get(&format!("/dev/drbd{}", node.minor)).unwrap();
         device.geometry().size_bytes / 512
@@ -436,13 +438,13 @@ fn device_size_limit_can_be_raised_and_removed() {
     let both_have = |found: &dyn Fn(u64) -> bool| {
         wait_for_state("equal sizes", || [&a, &b].map(sectors), |[a, b]| found(*a) && a == b);
     };
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     both_have(&|size| size == 65536);
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
-    for (wanted, why) in [(1 << 30, "the disk has room for"), (2048, "does not get smaller")] {
+    for (wanted, expected) in [(1 << 30, "exceeds the disk's capacity"), (2048, "cannot shrink the device")] {
         let refused = limit(wanted, &a);
         let complaint = refused.complaint;
-        assert!(complaint.contains("(111)") && complaint.contains(why), "{complaint}");
+        assert!(complaint.contains("(111)") && complaint.contains(expected), "{complaint}");
     }
     assert_eq!(limit(98304, &a).code, 0);
     both_have(&|size| size == 98304);
@@ -455,8 +457,8 @@ fn device_size_limit_can_be_raised_and_removed() {
 
 #[test]
 fn resize_with_a_size_grows_the_peer_too() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, _) = TestNode::two(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(dir.path());
     for node in [&a, &b] {
         std::fs::File::options().write(true).open(&node.disk).unwrap().set_len(SIZE + (32 << 20)).unwrap();
     }
@@ -474,24 +476,24 @@ fn resize_with_a_size_grows_the_peer_too() {
 
 #[test]
 fn peer_grows_after_node_was_resized_while_disconnected() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let half = || DiskOptions { size_sectors: 65536, ..DiskOptions::default() };
-    let a = TestNode::without_resources(folder.path(), 0).attached(half());
-    let b = TestNode::without_resources(folder.path(), 1).attached(half());
+    let a = TestNode::without_resources(dir.path(), 0).attached(half());
+    let b = TestNode::without_resources(dir.path(), 1).attached(half());
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     for node in [&a, &b] {
         node.wait_for("equal disks", synced);
     }
     a.stop();
     // The node's last writes have finished once its file lock is released.
-    let (disk, now) = (folder.path().join("disk0"), Instant::now());
+    let (disk, now) = (dir.path().join("disk0"), Instant::now());
     drop(FileDevice::take_over(&disk, &FileOptions::default(), now).unwrap());
     // Simulate a power loss after this node grew, but before its peer did.
-    let file = std::fs::File::options().read(true).write(true).open(folder.path().join("disk0")).unwrap();
+    let file = std::fs::File::options().read(true).write(true).open(dir.path().join("disk0")).unwrap();
     let layout = MetadataLayout::new(MetadataLocation::Internal, SIZE, LogStripes::default()).unwrap();
     let mut block = [0; 4096];
     file.read_exact_at(&mut block, layout.superblock).unwrap();
@@ -500,7 +502,7 @@ fn peer_grows_after_node_was_resized_while_disconnected() {
     superblock.size_sectors = 98304;
     file.write_all_at(&superblock.encode(&layout)[..], layout.superblock).unwrap();
     file.write_all_at(&[7; 4096], 40 << 20).unwrap();
-    let a = TestNode::start(folder.path(), 0);
+    let a = TestNode::start(dir.path(), 0);
     a.connect([one, two], false);
     a.device(DeviceAction::Primary { force: false });
     for node in [&a, &b] {
@@ -517,8 +519,8 @@ fn peer_grows_after_node_was_resized_while_disconnected() {
 
 #[test]
 fn dry_run_connect_copies_nothing_and_disconnects() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
     a.device(DeviceAction::Primary { force: true });
     a.open().write(0, &[1; 4096], true).unwrap();
     let [one, two] = ports();
@@ -540,12 +542,12 @@ fn dry_run_connect_copies_nothing_and_disconnects() {
 
 #[test]
 fn split_brain_runs_configured_handlers() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(folder.path(), 6), TestNode::start(folder.path(), 7));
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(dir.path(), 6), TestNode::start(dir.path(), 7));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     let disconnect = |node: &TestNode, [local, peer]: [u16; 2]| {
         let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
@@ -560,27 +562,27 @@ fn split_brain_runs_configured_handlers() {
     }
     a.connect([one, two], false);
     b.connect([two, one], false);
-    let told = |node: &TestNode| {
+    let received = |node: &TestNode| {
         let called = HANDLER_CALLS.lock().unwrap();
         let names = called.iter().filter(|(_, minor)| *minor == node.minor).map(|(name, _)| name.clone());
         names.filter(|name| name.contains("split")).collect::<Vec<_>>()
     };
     wait_for_state(
         "both split-brain handlers",
-        || [&a, &b].map(told),
-        |told| told.iter().any(|names| names.len() >= 2),
+        || [&a, &b].map(received),
+        |received| received.iter().any(|names| names.len() >= 2),
     );
-    assert!([&a, &b].iter().any(|node| told(node) == ["initial-split-brain", "split-brain"]));
-    assert_eq!((a.bytes(0, 1), b.bytes(0, 1)), (vec![6], vec![7]), "nothing is merged");
+    assert!([&a, &b].iter().any(|node| received(node) == ["initial-split-brain", "split-brain"]));
+    assert_eq!((a.bytes(0, 1), b.bytes(0, 1)), (vec![6], vec![7]), "diverged data must not be merged");
     a.stop();
     b.stop();
 }
 
 #[test]
 fn primary_disconnects_from_peer_whose_disk_hangs() {
-    let folder = tempfile::tempdir().unwrap();
-    let a = TestNode::start(folder.path(), 0);
-    let b = TestNode::without_resources(folder.path(), 1);
+    let dir = tempfile::tempdir().unwrap();
+    let a = TestNode::start(dir.path(), 0);
+    let b = TestNode::without_resources(dir.path(), 1);
     let gate = Arc::new(Gate::new(FencedReads::Refused));
     assert!(gate.set(GateState::Open { epoch: 1 }));
     let file = FileDevice::open(&b.disk, FileOptions::default()).unwrap();
@@ -591,13 +593,13 @@ fn primary_disconnects_from_peer_whose_disk_hangs() {
     let options = || NetOptions { timeout_tenths: 5, ko_count: 2, ..NetOptions::default() };
     a.connect_with([one, two], options(), false);
     b.connect_with([two, one], options(), false);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     a.device(DeviceAction::Primary { force: false });
     a.wait_for("equal disks", synced);
     assert!(gate.set(GateState::Frozen { epoch: 2 }));
     a.open().write(0, &[1; 4096], false).unwrap();
-    a.wait_for("the peer is left", |s| !s.contains("replication:Established"));
+    a.wait_for("the peer is dropped", |s| !s.contains("replication:Established"));
     assert_eq!((a.bytes(0, 4096), b.bytes(0, 4096)), (vec![1; 4096], vec![0; 4096]));
     assert!(gate.set(GateState::Open { epoch: 3 }));
     a.wait_for("the resync", synced);

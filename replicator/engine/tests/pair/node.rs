@@ -21,7 +21,7 @@ use super::node_failures;
 pub const SIZE: u64 = 64 << 20;
 
 pub struct TestNode {
-    pub home: ReactorThread,
+    pub reactor_thread: ReactorThread,
     pub registry: Arc<Registry>,
     pub replicator: Arc<Replicator>,
     pub disk: PathBuf,
@@ -59,7 +59,7 @@ pub static HANDLER_CALLS: Mutex<Vec<(String, u32)>> = Mutex::new(Vec::new());
 pub fn handler(name: &str, minor: u32) -> Option<i32> {
     HANDLER_CALLS.lock().unwrap().push((name.to_owned(), minor));
     if (name, minor) == ("fence-peer", node_failures::SLOW_FENCE_MINOR) {
-        node_failures::fence_when_told();
+        node_failures::fence_when_released();
     }
     Some(match name {
         "fence-peer" if minor == node_failures::FAILING_FENCE_MINOR => 1,
@@ -69,21 +69,21 @@ pub fn handler(name: &str, minor: u32) -> Option<i32> {
 }
 
 impl TestNode {
-    pub fn start(folder: &Path, minor: u32) -> TestNode {
-        TestNode::start_in(folder, minor, Arc::new(()))
+    pub fn start(dir: &Path, minor: u32) -> TestNode {
+        TestNode::start_in(dir, minor, Arc::new(()))
     }
 
-    pub fn start_in(folder: &Path, minor: u32, cluster: Arc<dyn ClusterInterface>) -> TestNode {
-        TestNode::of_cluster(folder, minor, cluster, Arc::new(handler)).attached(DiskOptions::default())
+    pub fn start_in(dir: &Path, minor: u32, cluster: Arc<dyn ClusterInterface>) -> TestNode {
+        TestNode::of_cluster(dir, minor, cluster, Arc::new(handler)).attached(DiskOptions::default())
     }
 
     /// Returns a primary and its peer, connected and in sync, and their ports.
-    pub fn two(folder: &Path) -> (TestNode, TestNode, [u16; 2]) {
-        let (a, b, [one, two]) = (TestNode::start(folder, 0), TestNode::start(folder, 1), ports());
+    pub fn two(dir: &Path) -> (TestNode, TestNode, [u16; 2]) {
+        let (a, b, [one, two]) = (TestNode::start(dir, 0), TestNode::start(dir, 1), ports());
         a.device(DeviceAction::Primary { force: true });
         a.connect([one, two], false);
         b.connect([two, one], false);
-        [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
+        [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are in sync", synced));
         (a, b, [one, two])
     }
 
@@ -113,29 +113,29 @@ impl TestNode {
         node
     }
 
-    pub fn without_resources(folder: &Path, minor: u32) -> TestNode {
-        TestNode::of_cluster(folder, minor, Arc::new(()), Arc::new(handler))
+    pub fn without_resources(dir: &Path, minor: u32) -> TestNode {
+        TestNode::of_cluster(dir, minor, Arc::new(()), Arc::new(handler))
     }
 
     pub fn of_cluster(
-        folder: &Path,
+        dir: &Path,
         minor: u32,
         cluster: Arc<dyn ClusterInterface>,
         handler: TestHandlerFn,
     ) -> TestNode {
         // The first test installs the subscriber for all tests.
         let _ = tracing_subscriber::fmt().with_test_writer().without_time().try_init();
-        let disk = folder.join(format!("disk{minor}"));
+        let disk = dir.join(format!("disk{minor}"));
         if !disk.exists() {
             create(&disk);
         }
-        let home = ReactorThread::start("replica").unwrap();
+        let reactor_thread = ReactorThread::start("replica").unwrap();
         let registry = Arc::new(Registry::default());
-        let replicator = Replicator::start(&home, &registry, handler, cluster);
+        let replicator = Replicator::start(&reactor_thread, &registry, handler, cluster);
         let replicator = Arc::new(replicator.unwrap());
         replicator.follow_peer_resizes(|| ()).unwrap();
-        replicator.set_snapshot_dir(folder.join(format!("kept{minor}")));
-        TestNode { home, registry, replicator, disk, minor }
+        replicator.set_snapshot_dir(dir.join(format!("kept{minor}")));
+        TestNode { reactor_thread, registry, replicator, disk, minor }
     }
 
     pub fn call(&self, request: &ReplicatorRequest) -> ReplicatorReply {
@@ -143,9 +143,9 @@ impl TestNode {
     }
 
     pub fn ask(&self, request: &ReplicatorRequest) -> String {
-        let answer = self.call(request);
-        assert_eq!((answer.code, answer.complaint.as_str()), (0, ""), "{request:?}");
-        answer.said
+        let reply = self.call(request);
+        assert_eq!((reply.code, reply.complaint.as_str()), (0, ""), "{request:?}");
+        reply.said
     }
 
     pub fn device(&self, action: DeviceAction) -> String {
@@ -196,8 +196,8 @@ impl TestNode {
 
     pub fn stop(self) {
         drop(self.replicator);
-        self.home.stop();
-        self.home.join();
+        self.reactor_thread.stop();
+        self.reactor_thread.join();
     }
 }
 

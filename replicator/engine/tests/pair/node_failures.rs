@@ -21,7 +21,7 @@ static FENCES: AtomicUsize = AtomicUsize::new(0);
 static FENCES_BEGUN: AtomicUsize = AtomicUsize::new(0);
 
 /// The fence-peer handler for `SLOW_FENCE_MINOR`.
-pub fn fence_when_told() {
+pub fn fence_when_released() {
     let number = FENCES_BEGUN.fetch_add(1, Ordering::SeqCst);
     while FENCES.load(Ordering::SeqCst) <= number {
         std::thread::sleep(Duration::from_millis(5));
@@ -30,12 +30,12 @@ pub fn fence_when_told() {
 
 #[test]
 fn unreplicated_writes_survive_crash_and_peer_promotion() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     a.device(DeviceAction::Primary { force: false });
     b.stop();
@@ -44,11 +44,11 @@ fn unreplicated_writes_survive_crash_and_peer_promotion() {
     a.device(DeviceAction::Secondary);
     // Stop without updating the metadata, as in a crash.
     a.stop();
-    let b = TestNode::start(folder.path(), 1);
+    let b = TestNode::start(dir.path(), 1);
     b.connect([two, one], false);
     let a = std::thread::scope(|scope| {
         scope.spawn(|| b.device(DeviceAction::Primary { force: false }));
-        let a = TestNode::start(folder.path(), 0);
+        let a = TestNode::start(dir.path(), 0);
         a.connect([one, two], false);
         a
     });
@@ -61,16 +61,16 @@ fn unreplicated_writes_survive_crash_and_peer_promotion() {
 
 #[test]
 fn initial_sync_resumes_after_both_nodes_lose_power() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let [one, two] = ports();
     let begin = || {
-        let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
+        let (a, b) = (TestNode::start(dir.path(), 0), TestNode::start(dir.path(), 1));
         a.connect([one, two], false);
         b.connect([two, one], false);
         (a, b)
     };
     let (a, b) = begin();
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     let file = std::fs::File::options().write(true).open(&a.disk).unwrap();
     file.write_all_at(&[3; 5000], 9 << 20).unwrap();
     a.device(DeviceAction::PauseSync);
@@ -87,12 +87,12 @@ fn initial_sync_resumes_after_both_nodes_lose_power() {
 
 #[test]
 fn late_fence_handler_result_does_not_apply_to_next_peer_loss() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(folder.path(), SLOW_FENCE_MINOR), TestNode::start(folder.path(), 1));
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b) = (TestNode::start(dir.path(), SLOW_FENCE_MINOR), TestNode::start(dir.path(), 1));
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     let settings = vec![("fencing".to_owned(), "resource-and-stonith".to_owned())];
     let changes = OptionChanges { set_defaults: false, settings };
@@ -100,7 +100,7 @@ fn late_fence_handler_result_does_not_apply_to_next_peer_loss() {
     a.device(DeviceAction::Primary { force: false });
     b.stop();
     a.wait_for("the first loss", |s| s.contains("suspended:fencing"));
-    let b = TestNode::start(folder.path(), 1);
+    let b = TestNode::start(dir.path(), 1);
     b.connect([two, one], false);
     a.wait_for("the peer is back", synced);
     b.stop();
@@ -151,18 +151,18 @@ impl ClusterInterface for FreezingCluster {
 #[test]
 fn promotion_does_not_wait_for_failed_peer_to_time_out() {
     for was_primary in [true, false] {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let freezer = Arc::new(FreezingCluster::default());
-        let a = TestNode::start_in(folder.path(), 0, freezer.clone());
-        let b = TestNode::start(folder.path(), 1);
+        let a = TestNode::start_in(dir.path(), 0, freezer.clone());
+        let b = TestNode::start(dir.path(), 1);
         let [one, two] = ports();
         a.device(DeviceAction::Primary { force: true });
         a.connect([one, two], false);
         b.connect([two, one], false);
-        b.wait_for("both have the same", synced);
+        b.wait_for("the nodes are in sync", synced);
         // The target counts as outdated until the source has acknowledged the end of the resync. A negotiated promotion happens
         // only after that.
-        a.wait_for("the source knows", synced);
+        a.wait_for("the source has finished the resync", synced);
         a.device(DeviceAction::Secondary);
         a.device(DeviceAction::Primary { force: false });
         b.wait_for("the peer is primary", |status| status.contains("role:Primary"));
@@ -184,15 +184,15 @@ fn promotion_does_not_wait_for_failed_peer_to_time_out() {
 
 #[test]
 fn forced_promotion_succeeds_when_fence_handler_fails() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let options = || DiskOptions { fencing: Fencing::ResourceOnly, ..DiskOptions::default() };
-    let a = TestNode::without_resources(folder.path(), FAILING_FENCE_MINOR).attached(options());
-    let b = TestNode::start(folder.path(), 1);
+    let a = TestNode::without_resources(dir.path(), FAILING_FENCE_MINOR).attached(options());
+    let b = TestNode::start(dir.path(), 1);
     let [one, two] = ports();
     a.device(DeviceAction::Primary { force: true });
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.wait_for("both have the same", synced);
+    a.wait_for("the nodes are in sync", synced);
     a.device(DeviceAction::Secondary);
     b.stop();
     a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
@@ -206,12 +206,12 @@ fn forced_promotion_succeeds_when_fence_handler_fails() {
 
 #[test]
 fn discard_my_data_is_rejected_on_primary() {
-    let folder = tempfile::tempdir().unwrap();
-    let a = TestNode::start(folder.path(), 0);
+    let dir = tempfile::tempdir().unwrap();
+    let a = TestNode::start(dir.path(), 0);
     a.device(DeviceAction::Primary { force: true });
     let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
     let [one, two] = ports().map(address);
-    let answer = a.call(&ReplicatorRequest::Connect {
+    let reply = a.call(&ReplicatorRequest::Connect {
         resource: "r0".into(),
         local: one,
         peer: two,
@@ -219,7 +219,7 @@ fn discard_my_data_is_rejected_on_primary() {
         discard_my_data: true,
         tentative: false,
     });
-    assert_eq!(answer.code, 10, "{answer:?}");
-    assert!(answer.complaint.contains("(123) --discard-my-data not allowed when primary."), "{answer:?}");
+    assert_eq!(reply.code, 10, "{reply:?}");
+    assert!(reply.complaint.contains("(123) --discard-my-data not allowed when primary."), "{reply:?}");
     a.stop();
 }

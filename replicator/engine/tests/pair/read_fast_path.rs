@@ -14,7 +14,7 @@ use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 use testkit::wait::wait_for;
 
 use super::dual_primary::two_primaries;
-use super::{TestNode, courts, ports, synced};
+use super::{TestNode, mock_clusters, ports, synced};
 
 #[derive(Default)]
 struct ReadResult(RefCell<Option<u8>>);
@@ -54,9 +54,9 @@ impl RingReader {
         let began = Instant::now();
         loop {
             self.ring.complete();
-            let answer = self.answer.0.take();
-            if answer.is_some() || began.elapsed() > time {
-                return answer;
+            let reply = self.answer.0.take();
+            if reply.is_some() || began.elapsed() > time {
+                return reply;
             }
             self.ring.turn(reactor::clock::now() + Duration::from_millis(5)).unwrap();
             while self.ring.next_event().is_some() {}
@@ -73,18 +73,18 @@ impl RingReader {
 
     /// Reads while the replicator's thread is blocked.
     fn reads_past(&self, node: &TestNode, offset: u64) -> u8 {
-        let (go_on, held) = std::sync::mpsc::channel::<()>();
-        assert!(node.home.run(move |_| _ = held.recv()));
+        let (release, held) = std::sync::mpsc::channel::<()>();
+        assert!(node.reactor_thread.run(move |_| _ = held.recv()));
         let first = self.asks(offset).gets();
-        drop(go_on);
+        drop(release);
         first
     }
 }
 
 /// Returns a primary and its peer, each with an I/O gate in front of its disk.
-fn behind_gates(folder: &std::path::Path) -> [(TestNode, Arc<Gate>); 2] {
+fn behind_gates(dir: &std::path::Path) -> [(TestNode, Arc<Gate>); 2] {
     let nodes = [0, 1].map(|minor| {
-        let (node, gate) = (TestNode::without_resources(folder, minor), Arc::new(Gate::default()));
+        let (node, gate) = (TestNode::without_resources(dir, minor), Arc::new(Gate::default()));
         let file = FileDevice::open(&node.disk, FileOptions::default()).unwrap();
         node.registry
             .insert("/dev/slow", Arc::new(GatedDevice::new(Arc::new(file), Arc::clone(&gate))))
@@ -94,7 +94,7 @@ fn behind_gates(folder: &std::path::Path) -> [(TestNode, Arc<Gate>); 2] {
     let ([(a, _), (b, _)], [one, two]) = (&nodes, ports());
     a.connect([one, two], false);
     b.connect([two, one], false);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     a.wait_for("equal disks", synced);
     a.device(DeviceAction::Primary { force: false });
@@ -103,8 +103,8 @@ fn behind_gates(folder: &std::path::Path) -> [(TestNode, Arc<Gate>); 2] {
 
 #[test]
 fn read_waits_only_for_overlapping_unreplicated_write() {
-    let folder = tempfile::tempdir().unwrap();
-    let [(a, _), (b, far)] = behind_gates(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let [(a, _), (b, far)] = behind_gates(dir.path());
     a.open().write(1 << 20, &[1; 4096], false).unwrap();
     let user = RingReader::of(&a);
     assert!(far.set(GateState::Frozen { epoch: 1 }));
@@ -114,7 +114,7 @@ fn read_waits_only_for_overlapping_unreplicated_write() {
         assert_eq!(user.reads_past(&a, 1 << 20), 1);
         let waits = user.asks(0).waits();
         assert!(far.set(GateState::Open { epoch: 2 }));
-        assert!(waits, "what a failover would lose was read");
+        assert!(waits, "a read returned data that a failover would lose");
         assert_eq!(user.gets(), 2);
     });
     assert_eq!(user.reads_past(&a, 0), 2);
@@ -126,14 +126,14 @@ fn read_waits_only_for_overlapping_unreplicated_write() {
 
 #[test]
 fn in_flight_read_is_held_when_io_is_suspended() {
-    let folder = tempfile::tempdir().unwrap();
-    let [(a, near), (b, _)] = behind_gates(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let [(a, near), (b, _)] = behind_gates(dir.path());
     let user = RingReader::of(&a);
     assert!(near.set(GateState::Frozen { epoch: 1 }) && user.asks(0).waits());
     assert_eq!(a.replicator.view().unwrap()[0].volumes[0].pending.upper, 1);
     std::thread::scope(|scope| {
         scope.spawn(|| a.device(DeviceAction::SuspendIo));
-        a.wait_for("requests wait", |s| s.contains("suspended:user"));
+        a.wait_for("I/O is suspended", |s| s.contains("suspended:user"));
         assert!(near.set(GateState::Open { epoch: 2 }));
     });
     assert!(user.waits());
@@ -146,8 +146,8 @@ fn in_flight_read_is_held_when_io_is_suspended() {
 
 #[test]
 fn detach_releases_disk_and_reads_use_newly_attached_disk() {
-    let folder = tempfile::tempdir().unwrap();
-    let (a, b, _) = TestNode::two(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(dir.path());
     a.open().write(0, &[1; 4096], false).unwrap();
     let user = RingReader::of(&a);
     assert_eq!(user.reads_past(&a, 0), 1);
@@ -162,7 +162,7 @@ fn detach_releases_disk_and_reads_use_newly_attached_disk() {
     let meta_disk = replicator_conf::MetaDisk::Internal;
     a.ask(&ReplicatorRequest::Attach { minor: a.minor, disk, meta_disk, options });
     assert_eq!(user.asks(0).gets(), 2);
-    a.wait_for("the disk is whole", synced);
+    a.wait_for("the disk is up to date", synced);
     // The source may not have acknowledged the end of the resync yet.
     a.open().write(0, &[3; 4096], false).unwrap();
     a.open().flush().unwrap();
@@ -174,14 +174,14 @@ fn detach_releases_disk_and_reads_use_newly_attached_disk() {
 
 #[test]
 fn node_without_valid_lease_holds_reads() {
-    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
-    let [a, b] = two_primaries(folder.path(), &courts);
+    let (dir, mock_clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
+    let [a, b] = two_primaries(dir.path(), &mock_clusters);
     let user = RingReader::of(&a);
     b.open().write(0, &[1; 4096], false).unwrap();
     assert_eq!(user.reads_past(&a, 0), 1);
-    courts[0].acts.store(false, Ordering::Release);
+    mock_clusters[0].acts.store(false, Ordering::Release);
     assert!(user.asks(0).waits());
-    courts[0].acts.store(true, Ordering::Release);
+    mock_clusters[0].acts.store(true, Ordering::Release);
     assert_eq!(user.gets(), 1);
     drop(user);
     a.stop();

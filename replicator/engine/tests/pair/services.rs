@@ -10,13 +10,13 @@ use replicator_conf::options::{DiskOptions, Fencing, NetOptions};
 use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
 use replicator_conf::{HostAddress, TransportFamily};
 
-use super::dual_primary::{MockCluster, courts};
+use super::dual_primary::{MockCluster, mock_clusters};
 use super::{TestNode, handler, ports, synced};
 
 type Clusters = [Arc<MockCluster>; 2];
 
 fn service_clusters() -> Clusters {
-    let clusters = courts();
+    let clusters = mock_clusters();
     clusters.iter().for_each(|cluster| cluster.has_service.store(true, Ordering::Release));
     clusters
 }
@@ -65,7 +65,7 @@ fn restart(
 
 /// Stops the secondary, and checks that the primary waits for the cluster's verdict.
 fn assert_primary_waits([primary, secondary]: [TestNode; 2], cluster: &MockCluster) {
-    cluster.heard.lock().unwrap().clear();
+    cluster.events.lock().unwrap().clear();
     secondary.stop();
     cluster.waits_for(&ReplicaEvent::Apart { resource: "r0".into() });
     assert!(primary.replicator.awaits_cluster_verdict("r0"));
@@ -74,7 +74,7 @@ fn assert_primary_waits([primary, secondary]: [TestNode; 2], cluster: &MockClust
 
 #[test]
 fn adjust_does_not_disable_fencing_of_a_marked_service() {
-    let (directory, clusters) = (tempfile::tempdir().unwrap(), courts());
+    let (directory, clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
     let [a, b] = pair(directory.path(), &clusters, false);
     assert_eq!(a.replicator.mark_as_service("r0", false), Some(ServiceFencing::On));
     reset_disk_options(&a);
@@ -111,7 +111,7 @@ fn unconnected_service_is_restored_as_secondary_and_its_data_is_in_doubt() {
 
 #[test]
 fn dual_primary_replica_that_cannot_listen_does_not_continue_with_stale_data() {
-    let (directory, clusters) = (tempfile::tempdir().unwrap(), courts());
+    let (directory, clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
     let [a, b] = pair(directory.path(), &clusters, true);
     b.stop();
     let b = TestNode::start_in(directory.path(), 1, clusters[1].clone());
@@ -133,7 +133,7 @@ fn dual_primary_replica_that_cannot_listen_does_not_continue_with_stale_data() {
 
 #[test]
 fn service_that_connected_before_the_cluster_existed_reconnects_with_fencing() {
-    let (directory, clusters) = (tempfile::tempdir().unwrap(), courts());
+    let (directory, clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
     let [a, b] = pair_older_than_its_cluster(directory.path(), &clusters, false);
     assert_eq!(b.replicator.mark_as_service("r0", true), Some(ServiceFencing::Reconnecting));
     for node in [&b, &a] {
@@ -145,7 +145,7 @@ fn service_that_connected_before_the_cluster_existed_reconnects_with_fencing() {
 
 #[test]
 fn secondary_of_a_new_service_makes_its_primary_enable_fencing() {
-    let (directory, clusters) = (tempfile::tempdir().unwrap(), courts());
+    let (directory, clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
     let [a, b] = pair(directory.path(), &clusters, false);
     clusters.iter().for_each(|cluster| cluster.has_service.store(true, Ordering::Release));
     assert_eq!(b.replicator.mark_as_service("r0", true), Some(ServiceFencing::Reconnecting));
@@ -157,7 +157,7 @@ fn secondary_of_a_new_service_makes_its_primary_enable_fencing() {
 
 #[test]
 fn primary_that_was_writing_alone_asks_the_cluster_when_it_becomes_a_service() {
-    let (directory, clusters) = (tempfile::tempdir().unwrap(), courts());
+    let (directory, clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
     let [a, b] = pair(directory.path(), &clusters, false);
     b.stop();
     a.wait_for("the loss of the peer", |s| s.contains("connection:Connecting"));
@@ -170,7 +170,7 @@ fn primary_that_was_writing_alone_asks_the_cluster_when_it_becomes_a_service() {
 
 #[test]
 fn primary_that_was_suspended_before_its_peer_was_identified_asks_the_cluster() {
-    let (directory, clusters) = (tempfile::tempdir().unwrap(), courts());
+    let (directory, clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
     clusters[0].key.store(0, Ordering::Release);
     let options = DiskOptions { fencing: Fencing::ResourceAndStonith, ..DiskOptions::default() };
     let fails_to_fence = Arc::new(|name: &str, _| Some(i32::from(name == "fence-peer")));
@@ -203,7 +203,7 @@ fn service_with_a_peer_outside_the_cluster_is_restored_as_primary() {
 
 #[test]
 fn two_primaries_that_connected_before_the_cluster_existed_stay_connected() {
-    let (directory, clusters) = (tempfile::tempdir().unwrap(), courts());
+    let (directory, clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
     let [a, b] = pair_older_than_its_cluster(directory.path(), &clusters, true);
     b.device(DeviceAction::Primary { force: false });
     assert_eq!(b.replicator.mark_as_service("r0", true), Some(ServiceFencing::Off));

@@ -129,8 +129,9 @@ fn growing_device_preserves_bitmap() {
             for cut in 0..=steps.len() {
                 let mut disk = disk.clone();
                 let is_done = disk.change(&steps, cut, &mut random);
-                let (found, layout) =
-                    find(&disk, after).or_else(|| find(&disk, before)).expect("one of them counts");
+                let (found, layout) = find(&disk, after)
+                    .or_else(|| find(&disk, before))
+                    .expect("either the old or the new superblock is valid");
                 if found.flags.has(SuperblockFlags::FULL_SYNC) {
                     assert!(!is_done, "{before} to {after}");
                     continue;

@@ -80,7 +80,8 @@ impl CrashSimulation {
         }
         while let Some(granted) = self.metadata.next_granted() {
             granted.result.unwrap();
-            let blocks = self.waiting.remove(&granted.id).expect("it waited, and is granted once");
+            let blocks =
+                self.waiting.remove(&granted.id).expect("only a waiting write is granted, and only once");
             self.writing.push(blocks);
             self.granted += 1;
         }
@@ -193,7 +194,7 @@ impl CrashSimulation {
             }
             let bit = block % PAGE_BITS;
             let is_set = page.1[bit as usize / 8] & (1 << (bit % 8)) != 0;
-            assert!(is_set, "block {block} may differ, and nothing on the medium says so");
+            assert!(is_set, "block {block} may differ, but is not marked on stable storage");
         }
     }
 }
@@ -213,26 +214,26 @@ fn no_dirty_block_is_lost_in_a_crash() {
         }
         granted += world.granted;
     });
-    assert!(granted > 20, "the log was used: {granted}");
+    assert!(granted > 20, "only {granted} writes waited for the log");
 }
 
 #[test]
 fn simulation_detects_lost_log_or_bitmap_writes() {
     for is_log in [true, false] {
-        let said = (0..60).find_map(|seed| {
+        let message = (0..60).find_map(|seed| {
             let mut world = CrashSimulation::new(seed);
             let layout = world.layout;
             let (log, bitmap) = (layout.log..layout.log + layout.log_bytes(), layout.bitmap..layout.log);
             world.loses = if is_log { log } else { bitmap };
-            let life = || {
+            let run_until_crash = || {
                 (0..1500).for_each(|_| world.step());
                 world.crash();
             };
-            world::seeds::catch_panic(life).err()
+            world::seeds::catch_panic(run_until_crash).err()
         });
         assert!(
-            said.is_some_and(|said| said.ends_with("nothing on the medium says so")),
-            "the log: {is_log}"
+            message.is_some_and(|message| message.ends_with("is not marked on stable storage")),
+            "lost writes went undetected (log: {is_log})"
         );
     }
 }
@@ -249,7 +250,7 @@ fn waiting_writes_do_not_starve() {
             world.step();
             oldest.retain(|id| world.waiting.contains_key(id));
             steps += 1;
-            assert!(steps < 20_000, "writes {oldest:?} wait for ever");
+            assert!(steps < 20_000, "writes {oldest:?} wait forever");
         }
         while !world.metadata.is_settled() {
             world.ios.extend(std::iter::from_fn(|| world.metadata.next_io()));

@@ -52,7 +52,7 @@ fn bitmap_dump_matches_drbd_format() {
     let text = bitmap(&all);
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
     let zero = "0x0000000000000000;";
-    assert_eq!(lines[1], [zero; 4].join(" "), "a single line of zeroes is no run");
+    assert_eq!(lines[1], [zero; 4].join(" "), "a single line of zeroes is not printed as a run");
     assert_eq!(lines[2], format!("0x0000000000000005; {zero} {zero} {zero}"));
     assert_eq!(lines[4], format!("500 times {zero}"));
 }
@@ -86,21 +86,21 @@ fn malformed_dump_is_rejected_with_line_number() {
         loop {
             match dump.next_words() {
                 Ok(Some(_)) => {}
-                Ok(None) => panic!("{from} to {to} is taken"),
+                Ok(None) => panic!("{from} to {to} was accepted"),
                 Err(error) => return error.to_string(),
             }
         }
     };
-    assert_eq!(refused("v08", "v09"), "the dump is one of version 'v09', not of 'v08'");
+    assert_eq!(refused("v08", "v09"), "unsupported dump version 'v09': expected 'v08'");
     assert_eq!(
         refused("0x000000000000ABCD", "0xABCD"),
         "Parse error in line 9: a 16-digit hex number expected, not '0xABCD'"
     );
     assert_eq!(
         refused("bm-byte-per-bit 4096", "bm-byte-per-bit 8192"),
-        "line 14: bm-byte-per-bit 8192; version 08 has 4096"
+        "line 14: unsupported bm-byte-per-bit 8192: v08 requires 4096"
     );
-    assert!(refused("al-stripes 2", "al-stripes 0").starts_with("line 18: the stripes"));
+    assert!(refused("al-stripes 2", "al-stripes 0").starts_with("line 18: activity log stripes"));
     assert!(refused("times", "time").contains("keyword 'times' expected"));
     assert!(refused("}\n# bits", "} x\n# bits").contains("end of file expected, not 'x'"));
     assert!(refused("}\n# bits", "# bits").ends_with("but end of file encountered"));

@@ -19,7 +19,7 @@ fn run(log: &mut ActivityLog) -> Option<(LogTransaction, Vec<u32>)> {
         match step {
             TransactionStep::Prepare { leaving, .. } => {
                 gone = leaving;
-                assert_eq!(log.next_step(), None, "no transaction before the bitmap is there");
+                assert_eq!(log.next_step(), None, "no transaction before the bitmap is ready");
                 log.prepared(Ok(()));
             }
             TransactionStep::Write { block, .. } => {
@@ -122,7 +122,7 @@ fn pages_in_memory_are_bounded() {
     assert_eq!(bitmap.set(PAGE_BITS - 5..PAGE_BITS + 5), Ok(10));
     assert_eq!(bitmap.set(PAGE_BITS..2 * PAGE_BITS + 1), Err(BitmapError::Absent(2)));
     bitmap.release(0);
-    assert_eq!(bitmap.hold(2), Err(BitmapError::CacheFull), "it was not written yet");
+    assert_eq!(bitmap.hold(2), Err(BitmapError::CacheFull), "the page has not been written back yet");
     assert_eq!(serve(&mut bitmap), [0]);
     assert_eq!(
         (bitmap.hold(2), bitmap.is_ready(0), bitmap.total()),

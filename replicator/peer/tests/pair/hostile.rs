@@ -142,7 +142,7 @@ impl HostilePeer {
     }
 
     fn wish(&mut self) {
-        let wish = match self.random.below(9) {
+        let action = match self.random.below(9) {
             0 => return self.node.call(self.now, |r, cx| r.promote(cx, 0, true)),
             1 => return self.node.call(self.now, |r, cx| r.promote(cx, 0, false)),
             2 => return self.node.call(self.now, |r, cx| r.part(cx)),
@@ -153,7 +153,7 @@ impl HostilePeer {
             7 => AdminAction::DisksAreEqual,
             _ => AdminAction::NewGeneration { clear_bitmap: false },
         };
-        self.node.call(self.now, |r, cx| r.wish(cx, 0, wish));
+        self.node.call(self.now, |r, cx| r.wish(cx, 0, action));
     }
 
     fn disconnect(&mut self) {
@@ -219,12 +219,12 @@ fn flooding_peer_gets_backpressure() {
         node.call(now, |r, cx| r.received(cx, 0, &packet, Bufs::new()));
         node.drain();
         count += 1;
-        Invariant::Bounds.demand(count < 25_000, || "the peer asks, and nobody stops it".into());
+        Invariant::Bounds.demand(count < 25_000, || "the peer's requests are not throttled".into());
     }
     let read: u64 = node.disk.held().iter().map(|op| op.len).sum();
     Invariant::Bounds
-        .demand(read <= 32 << 20, || format!("{read} bytes are read for a peer that takes none"));
-    world.start_anew();
+        .demand(read <= 32 << 20, || format!("{read} bytes are read for a peer that does not receive them"));
+    world.reconnect();
     let now = world.time.now();
     let node = &mut world.nodes[0];
     let mut bytes = 0_u64;
@@ -239,5 +239,5 @@ fn flooding_peer_gets_backpressure() {
         Invariant::Bounds.demand(bytes <= 65 << 20, || format!("{bytes} bytes wait for a slow disk"));
     }
     // Both nodes become idle once the peer behaves.
-    world.start_anew();
+    world.reconnect();
 }

@@ -38,7 +38,7 @@ pub enum Invariant {
 impl Invariant {
     /// Panics with this invariant's name unless `holds` is true.
     #[track_caller]
-    pub fn demand(self, holds: bool, why: impl FnOnce() -> String) {
-        assert!(holds, "{self:?}: {}", why());
+    pub fn demand(self, holds: bool, reason: impl FnOnce() -> String) {
+        assert!(holds, "{self:?}: {}", reason());
     }
 }

@@ -14,7 +14,7 @@
 //! | 6 | a differing block has a bit set or is in an active log extent | `Marked`, after blackouts |
 //! | 7 | a bit is cleared only when the block is durable on both disks | `InOrder` and `Marked`, after blackouts in a resync |
 //! | 8 | a resync never overwrites newer data | `Same` and `OneDisk`, with link cuts |
-//! | 9 | the log precedes the write, may be torn, and can be applied twice | replicator/ondisk, tests `life` and `changes` |
+//! | 9 | the log precedes the write, may be torn, and can be applied twice | replicator/ondisk, tests `crash_simulation` and `changes` |
 //! | 10 | a resync target serves no stale data, and cannot continue alone | `OneDisk`, `Whole` |
 //! | 11 | both nodes decide alike, and resync if blocks differ | `Met`; `decide` and `generation` for all generations |
 //! | 12 | diverged data is not merged silently | `Split` |
@@ -130,14 +130,14 @@ fn online_verify_runs_concurrently_with_writes() {
 
 #[test]
 fn admin_actions_are_safe_during_io() {
-    each_and(25, &[143, 432], |plan| SimPlan { wishes: 4, ..plan });
+    each_and(25, &[143, 432], |plan| SimPlan { admin_actions: 4, ..plan });
 }
 
 #[test]
 fn admin_actions_are_safe_during_link_failures_and_crashes() {
     each_and(25, &[106], |plan| {
         let (primaries, crashes) = if plan.seed % 2 == 0 { (1, 2) } else { (2, 0) };
-        SimPlan { primaries, crashes, cuts: 2, wishes: 4, ..plan }
+        SimPlan { primaries, crashes, cuts: 2, admin_actions: 4, ..plan }
     });
 }
 
@@ -161,15 +161,15 @@ fn each_mutation_is_detected_by_its_invariant() {
     let mut missed = Vec::new();
     for (mutation, check, plan) in mutation::all() {
         let live = if plan.splits { split } else { run };
-        let mut said = Vec::new();
+        let mut reported = Vec::new();
         let is_found = (0..SEEDS).any(|seed| {
-            let why = catch_panic(|| live(SimPlan { seed, ..plan })).err().unwrap_or_default();
-            let is_it = why.starts_with(&format!("{check:?}: "));
-            said.push(why.chars().take(100).collect::<String>());
+            let reason = catch_panic(|| live(SimPlan { seed, ..plan })).err().unwrap_or_default();
+            let is_it = reason.starts_with(&format!("{check:?}: "));
+            reported.push(reason.chars().take(100).collect::<String>());
             is_it
         });
         if !is_found {
-            missed.push(format!("{mutation:?} is not found by {check:?}, but {said:#?}"));
+            missed.push(format!("{mutation:?} was not detected by {check:?}; failures: {reported:#?}"));
         }
     }
     assert!(missed.is_empty(), "{}", missed.join("\n"));

@@ -105,8 +105,8 @@ impl PairSimulation {
             (ForgetRetry, SimSocket::Meta(MetaPacket::RetryWrite(ack))) => {
                 SimSocket::Meta(MetaPacket::Superseded(ack))
             }
-            (SayEqual, SimSocket::Data(DataPacket::Uuids(said), rest)) => {
-                let own = self.nodes[to].resource.uuids(0).unwrap_or(said);
+            (SayEqual, SimSocket::Data(DataPacket::Uuids(reported), rest)) => {
+                let own = self.nodes[to].resource.uuids(0).unwrap_or(reported);
                 let equal = Uuids { bits_set: 0, flags: UuidFlags::NONE, ..own };
                 SimSocket::Data(DataPacket::Uuids(equal), rest)
             }

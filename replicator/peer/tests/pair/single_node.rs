@@ -9,7 +9,7 @@ use replicator_wire::{ConnectionState as Conn, DataPacket};
 use crate::sim_node::{SimNode, create};
 use crate::simulation::{self as pair, PairSimulation, SimPlan};
 
-fn machine() -> SimNode {
+fn new_node() -> SimNode {
     SimNode::start(pair::disk(1), pair::config(), 1, Mono::ZERO)
 }
 
@@ -19,7 +19,7 @@ fn outputs(node: &mut SimNode) -> Vec<EngineAction> {
 
 #[test]
 fn superblock_writes_are_serialized() {
-    let mut node = machine();
+    let mut node = new_node();
     let mut last = 0;
     for _ in 0..3 {
         for _ in 0..2 {

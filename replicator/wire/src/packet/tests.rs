@@ -67,9 +67,9 @@ fn write_and_ack_packets_match_drbd() {
 fn resync_and_verify_packets_match_drbd() {
     let request = "8620ec20 0000 0021 00000028 00000000 0000000000000050 ffffffffffffffff 00001000 00000000 \
         58455c489b43aca90a7985b1db72a952";
-    let asked = BlockRequest { extent: Extent::new(80, 4096).unwrap(), id: BlockId::SYNCER };
+    let expected = BlockRequest { extent: Extent::new(80, 4096).unwrap(), id: BlockId::SYNCER };
     let digest = bytes("58455c489b43aca90a7985b1db72a952");
-    assert_eq!(data(&NEWEST_FORMAT, request), (0, DataPacket::CsumRsRequest(asked), digest));
+    assert_eq!(data(&NEWEST_FORMAT, request), (0, DataPacket::CsumRsRequest(expected), digest));
     let result = "8620ec20 0000 0020 00000018 00000000 0000000000000320 0000000000001268 00001000 00000066";
     let extent = Extent::new(800, 4096).unwrap();
     assert_eq!(meta(result), MetaPacket::OvResult(OvResult { extent, equal: false, seq: Seq(102) }));
@@ -98,13 +98,13 @@ fn connection_setup_and_state_packets_match_drbd() {
     assert!(sizes.limits.discard && !sizes.limits.discard_zeroes && sizes.limits.physical_block == 512);
     let uuids = "8620ec20 0000 000c 00000030 00000000 856912a14d9d072e 0000000000000004 \
         0000000000000000 0000000000000000 0000000000000000 0000000000000008";
-    let said = Uuids {
+    let expected = Uuids {
         current: Uuid(0x8569_12a1_4d9d_072e),
         bitmap: Uuid::JUST_CREATED,
         flags: UuidFlags::SKIP_INITIAL_SYNC,
         ..Uuids::default()
     };
-    assert_eq!(data(&NEWEST_FORMAT, uuids).1, DataPacket::Uuids(said));
+    assert_eq!(data(&NEWEST_FORMAT, uuids).1, DataPacket::Uuids(expected));
     let DataPacket::State(state) = data(&NEWEST_FORMAT, "8620ec20 0000 000e 00000004 00000000 00010ae6").1
     else {
         panic!()
@@ -127,19 +127,19 @@ fn decode_error_names_the_invalid_field() {
     };
     assert_eq!(
         refused("8620ec20 0000 0009 00000018 00000000 0000000000000050 ffffffffffffffff 00100200 00000000"),
-        "RS_DATA_REQUEST: size is 0x100200; a size up to what was agreed on would be right"
+        "RS_DATA_REQUEST: invalid size 0x100200, expected at most the negotiated maximum"
     );
     assert_eq!(
         refused("8620ec20 0000 0000 00000218 00000000 ffffffffffffffff ffffffffffffffff 00000000 00000000"),
-        "DATA: sector is 0xffffffffffffffff; an extent that ends within 1 PiB would be right"
+        "DATA: invalid sector 0xffffffffffffffff, expected an extent that ends within 1 PiB"
     );
     assert_eq!(
         refused("8620ec20 0000 000e 00000004 00000000 00000003"),
-        "STATE: role is 0x3; 0 to 2 (Unknown, Primary, Secondary) would be right"
+        "STATE: invalid role 0x3, expected 0 to 2 (Unknown, Primary, Secondary)"
     );
     let short = Frame { command: Command::Uuids, volume: 0, fixed: 48, digest: 0, payload: 0 };
     let refused = DataPacket::decode(&NEWEST_FORMAT, &short, &[0; 47]).unwrap_err();
-    assert_eq!(refused.to_string(), "UUIDS: 47 bytes were given in place of 48");
+    assert_eq!(refused.to_string(), "UUIDS: got 47 bytes, expected 48");
 }
 
 fn random_extent(random: &mut SeededRandom, max: u32) -> Extent {
@@ -242,7 +242,7 @@ fn digest_len(packet: &DataPacket, dialect: &WireFormat) -> usize {
 
 #[test]
 fn data_packets_round_trip_in_every_supporting_version() {
-    let (mut random, mut room) = (SeededRandom::new(5), PacketHead::default());
+    let (mut random, mut buffer) = (SeededRandom::new(5), PacketHead::default());
     for version in 86..=101 {
         let dialect = WireFormat::new(
             ProtocolVersion::new(version).unwrap(),
@@ -253,7 +253,7 @@ fn data_packets_round_trip_in_every_supporting_version() {
         let mut sent = 0;
         for packet in one_of_each(&mut random, &dialect) {
             let digest = vec![0xd1; digest_len(&packet, &dialect)];
-            let head = match packet.encode(&dialect, volume, &digest, &mut room) {
+            let head = match packet.encode(&dialect, volume, &digest, &mut buffer) {
                 Ok(head) => head,
                 Err(WireError::NotNegotiated { .. }) => continue,
                 Err(other) => panic!("{packet:?} in {version}: {other}"),
@@ -271,13 +271,13 @@ fn data_packets_round_trip_in_every_supporting_version() {
 
 #[test]
 fn meta_packets_round_trip_in_every_supporting_version() {
-    let (mut random, mut room) = (SeededRandom::new(6), PacketHead::default());
+    let (mut random, mut buffer) = (SeededRandom::new(6), PacketHead::default());
     for version in 86..=101 {
         let dialect = WireFormat::new(ProtocolVersion::new(version).unwrap(), Features::ALL);
         let extent = random_extent(&mut random, 1 << 20);
         let ack =
             BlockAck { extent, id: BlockId::from_u64(random.next_u64()), seq: Seq(random.next_u64() as u32) };
-        let answers = [
+        let packets = [
             MetaPacket::Ping,
             MetaPacket::PingAck,
             MetaPacket::RecvAck(ack),
@@ -297,14 +297,14 @@ fn meta_packets_round_trip_in_every_supporting_version() {
             MetaPacket::ConnStChgReply(StateChangeReply::GRANTED),
         ];
         let mut sent = 0;
-        for answer in answers {
-            let all = match answer.encode(&dialect, 0, &mut room) {
+        for packet in packets {
+            let all = match packet.encode(&dialect, 0, &mut buffer) {
                 Ok(all) => all,
                 Err(WireError::NotNegotiated { .. }) => continue,
-                Err(other) => panic!("{answer:?} in {version}: {other}"),
+                Err(other) => panic!("{packet:?} in {version}: {other}"),
             };
             let (frame, head, rest) = Frame::split(&dialect, SocketKind::Meta, all).unwrap().unwrap();
-            assert_eq!((MetaPacket::decode(&frame, head), rest), (Ok(answer), &[][..]), "version {version}");
+            assert_eq!((MetaPacket::decode(&frame, head), rest), (Ok(packet), &[][..]), "version {version}");
             sent += 1;
         }
         let known = [(100, 17), (96, 15), (93, 14), (89, 13), (88, 12), (86, 11)];
@@ -315,20 +315,20 @@ fn meta_packets_round_trip_in_every_supporting_version() {
 
 #[test]
 fn invalid_packet_fails_to_encode() {
-    let room = &mut PacketHead::default();
+    let buffer = &mut PacketHead::default();
     let old = WireFormat::new(ProtocolVersion::new(94).unwrap(), Features::NONE);
     let extent = Extent::new(0, 64 * 1024).unwrap();
     let write = DataHead { extent, id: BlockId::SYNCER, seq: Seq(0), flags: DpFlags::NONE };
-    let refused = DataPacket::Data(write).encode(&old, 0, &[], room);
+    let refused = DataPacket::Data(write).encode(&old, 0, &[], buffer);
     assert!(matches!(refused, Err(WireError::Length { command: Command::Data, len: 65560, .. })));
-    assert!(DataPacket::Data(write).encode(&NEWEST_FORMAT, 0, &[], room).is_ok());
-    let refused = DataPacket::Data(write).encode(&NEWEST_FORMAT, 0, &[0; 4], room);
-    assert!(matches!(refused, Err(WireError::Length { .. })), "a digest that nobody expects");
+    assert!(DataPacket::Data(write).encode(&NEWEST_FORMAT, 0, &[], buffer).is_ok());
+    let refused = DataPacket::Data(write).encode(&NEWEST_FORMAT, 0, &[0; 4], buffer);
+    assert!(matches!(refused, Err(WireError::Length { .. })), "unexpected digest");
     let refused = DataPacket::OvReply(BlockRequest { extent, id: BlockId::SYNCER }).encode(
         &NEWEST_FORMAT,
         0,
         &[],
-        room,
+        buffer,
     );
     assert!(matches!(refused, Err(WireError::Length { .. })), "no digest");
 }

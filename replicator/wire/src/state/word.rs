@@ -218,10 +218,10 @@ mod tests {
     fn unpack_error_names_the_invalid_field() {
         for (word, field) in [
             (0x3, "role"),
-            (0xc, "the peer's role"),
+            (0xc, "peer role"),
             (24 << 4, "connection state"),
             (9 << 9, "disk state"),
-            (15 << 13, "the peer's disk state"),
+            (15 << 13, "peer disk state"),
         ] {
             assert_eq!(ReplicaState::unpack(word).unwrap_err().field, field);
         }

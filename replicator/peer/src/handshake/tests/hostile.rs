@@ -51,17 +51,17 @@ fn hostile_peer_cannot_leak_connections() {
         let random = &mut SeededRandom::new(seed);
         let config = if seed % 3 == 0 { with_secret("secret") } else { config() };
         let (mut now, mut open, mut next) = (Mono::ZERO, BTreeSet::new(), 0);
-        let mut machine = Handshake::new(now, config.clone());
+        let mut handshake = Handshake::new(now, config.clone());
         for _ in 0..200 {
-            while let Some(action) = machine.poll_action() {
+            while let Some(action) = handshake.poll_action() {
                 match action {
                     HandshakeAction::Connect if random.one_in(3) => {
-                        machine.handle_connect_failed(now, random);
+                        handshake.handle_connect_failed(now, random);
                     }
                     HandshakeAction::Connect => {
                         next += 1;
                         open.insert(SocketId(next));
-                        machine.handle_connected(now, random, SocketId(next));
+                        handshake.handle_connected(now, random, SocketId(next));
                     }
                     HandshakeAction::Send(conn, _) => assert!(open.contains(&conn)),
                     HandshakeAction::Close(conn) => assert!(open.remove(&conn), "{conn:?} is closed once"),
@@ -70,7 +70,7 @@ fn hostile_peer_cannot_leak_connections() {
                             HandshakeOutcome::Connected(both) => BTreeSet::from([both.data, both.meta]),
                             HandshakeOutcome::Failed { .. } => BTreeSet::new(),
                         };
-                        assert_eq!((&open, machine.next_deadline()), (&left, Mono::NEVER), "{outcome:?}");
+                        assert_eq!((&open, handshake.next_deadline()), (&left, Mono::NEVER), "{outcome:?}");
                         return;
                     }
                 }
@@ -80,16 +80,16 @@ fn hostile_peer_cannot_leak_connections() {
                 0 | 1 => {
                     next += 1;
                     open.insert(SocketId(next));
-                    machine.handle_accepted(now, SocketId(next));
+                    handshake.handle_accepted(now, SocketId(next));
                 }
                 2 if !any.is_empty() => {
                     let conn = random.pick(&any);
                     open.remove(&conn);
-                    machine.handle_closed(now, random, conn);
+                    handshake.handle_closed(now, random, conn);
                 }
-                3 | 4 if machine.next_deadline() < Mono::NEVER => {
-                    now = now.max(machine.next_deadline());
-                    machine.handle_deadline(now, random);
+                3 | 4 if handshake.next_deadline() < Mono::NEVER => {
+                    now = now.max(handshake.next_deadline());
+                    handshake.handle_deadline(now, random);
                 }
                 _ => {
                     let mut bytes = words(random, seed % 2 == 0, config.settings);
@@ -99,8 +99,8 @@ fn hostile_peer_cannot_leak_connections() {
                     }
                     for conn in any {
                         let mut rest = &bytes[..];
-                        while let n @ 1.. = machine.room(conn).min(rest.len()) {
-                            machine.handle_received(now, random, conn, &rest[..n]);
+                        while let n @ 1.. = handshake.room(conn).min(rest.len()) {
+                            handshake.handle_received(now, random, conn, &rest[..n]);
                             rest = &rest[n..];
                         }
                     }

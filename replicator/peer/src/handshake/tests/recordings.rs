@@ -45,7 +45,7 @@ impl Entropy for RecordedEntropy {
 }
 
 struct ReplayNode {
-    machine: Handshake,
+    handshake: Handshake,
     now: Mono,
     entropy: RecordedEntropy,
     connects: u32,
@@ -57,7 +57,7 @@ struct ReplayNode {
 impl ReplayNode {
     fn new(config: HandshakeConfig, challenge: &str) -> ReplayNode {
         let mut node = ReplayNode {
-            machine: Handshake::new(Mono::ZERO, config),
+            handshake: Handshake::new(Mono::ZERO, config),
             now: Mono::ZERO,
             entropy: RecordedEntropy(bytes(challenge)),
             connects: 0,
@@ -70,8 +70,8 @@ impl ReplayNode {
     }
 
     fn act(&mut self) {
-        while let Some(action) = self.machine.poll_action() {
-            assert_eq!(self.outcome, None, "nothing follows the end");
+        while let Some(action) = self.handshake.poll_action() {
+            assert_eq!(self.outcome, None, "no action may follow the outcome");
             match action {
                 HandshakeAction::Connect => self.connects += 1,
                 HandshakeAction::Send(conn, bytes) => self.sent.entry(conn).or_default().extend(bytes),
@@ -82,27 +82,27 @@ impl ReplayNode {
     }
 
     fn connected(&mut self, conn: u64) {
-        assert!(self.connects > 0, "it wanted no connection");
+        assert!(self.connects > 0, "the node requested no connection");
         self.connects -= 1;
-        self.machine.handle_connected(self.now, &mut self.entropy, SocketId(conn));
+        self.handshake.handle_connected(self.now, &mut self.entropy, SocketId(conn));
         self.act();
     }
 
     fn accepted(&mut self, conn: u64, first: &str) {
-        self.machine.handle_accepted(self.now, SocketId(conn));
+        self.handshake.handle_accepted(self.now, SocketId(conn));
         self.act();
         assert_eq!(self.receive(conn, &bytes(first)), 0);
     }
 
     fn closed(&mut self, conn: u64) {
-        self.machine.handle_closed(self.now, &mut self.entropy, SocketId(conn));
+        self.handshake.handle_closed(self.now, &mut self.entropy, SocketId(conn));
         self.act();
     }
 
     /// Feeds as many bytes as the handshake accepts, and returns how many remain in the socket.
     fn receive(&mut self, conn: u64, mut bytes: &[u8]) -> usize {
-        while let n @ 1.. = self.machine.room(SocketId(conn)).min(bytes.len()) {
-            self.machine.handle_received(self.now, &mut self.entropy, SocketId(conn), &bytes[..n]);
+        while let n @ 1.. = self.handshake.room(SocketId(conn)).min(bytes.len()) {
+            self.handshake.handle_received(self.now, &mut self.entropy, SocketId(conn), &bytes[..n]);
             self.act();
             bytes = &bytes[n..];
         }
@@ -110,8 +110,8 @@ impl ReplayNode {
     }
 
     fn wait(&mut self) {
-        self.now = self.machine.next_deadline();
-        self.machine.handle_deadline(self.now, &mut self.entropy);
+        self.now = self.handshake.next_deadline();
+        self.handshake.handle_deadline(self.now, &mut self.entropy);
         self.act();
     }
 
@@ -133,18 +133,18 @@ impl ReplayNode {
         }
     }
 
-    fn is_alone(&self, why: &str) {
+    fn assert_standalone(&self, message: &str) {
         let Some(HandshakeOutcome::Failed { reason, next }) = &self.outcome else {
             panic!("{:?}", self.outcome)
         };
-        assert_eq!((reason.to_string().as_str(), *next), (why, AfterFailure::StandAlone));
+        assert_eq!((reason.to_string().as_str(), *next), (message, AfterFailure::StandAlone));
     }
 }
 
 /// Plays alice. Bob makes the data connection, and alice makes the meta connection.
-fn alice_meets_bob(config: HandshakeConfig, challenge: &str) -> ReplayNode {
+fn alice_connects_to_bob(config: HandshakeConfig, challenge: &str) -> ReplayNode {
     let mut alice = ReplayNode::new(config, challenge);
-    alice.machine.handle_connect_failed(alice.now, &mut alice.entropy);
+    alice.handshake.handle_connect_failed(alice.now, &mut alice.entropy);
     alice.connects -= 1;
     alice.accepted(1, DATA);
     alice.connected(2);
@@ -158,7 +158,7 @@ fn alice_meets_bob(config: HandshakeConfig, challenge: &str) -> ReplayNode {
 
 #[test]
 fn handshake_matches_recording() {
-    let mut alice = alice_meets_bob(config(), "");
+    let mut alice = alice_connects_to_bob(config(), "");
     assert_eq!(alice.receive(1, &features()), 0);
     assert_eq!(alice.sent(1), bytes(PROTOCOL_C));
     // SYNC_PARAM89 follows immediately, and must stay in the socket.
@@ -197,7 +197,7 @@ fn handshake_recovers_from_crossed_connections() {
 fn shared_secret_handshake_matches_recording() {
     let own = "a36aebafbfb171c147e79f18751583fe3fd5050ea8ab25ce56052d1d6840a115 \
         afdcbd6b6a8fadffa58d62f5054e09f9a4907c43d17f6b43109b93933cde574a";
-    let mut alice = alice_meets_bob(with_secret("plinth-test-1"), own);
+    let mut alice = alice_connects_to_bob(with_secret("plinth-test-1"), own);
     alice.receive(1, &features());
     assert_eq!(alice.sent(1), bytes(&format!("{CHALLENGE} {own}")));
     let bobs = "8dde71d00893882cc23b0b2eb8b1918fd3cbe5e58ea1eb2d6b5a22688084d03c \
@@ -228,47 +228,49 @@ fn wrong_shared_secret_is_rejected() {
     alice.receive(1, &bytes(&format!("{CHALLENGE} {bobs}")));
     assert_eq!(alice.sent(1), bytes(&format!("{RESPONSE} ad98b29d297b3fc7e39ac9687d4bab4f8f892798")));
     alice.receive(1, &bytes(&format!("{RESPONSE} 90b0e30d8a4a756e1537d76a253497b1ddf4f7bd")));
-    alice.is_alone("the peer's shared-secret is another one");
+    alice.assert_standalone("authentication failed: the peer has a different shared-secret");
     assert_eq!(alice.closed, [SocketId(1), SocketId(2)]);
 }
 
 #[test]
 fn protocol_mismatch_is_rejected() {
-    let mut alice = alice_meets_bob(config(), "");
+    let mut alice = alice_connects_to_bob(config(), "");
     alice.receive(1, &features());
     alice.receive(1, &bytes(PROTOCOL_A));
-    alice.is_alone("protocol is C here and A on the peer");
+    alice.assert_standalone("protocol is C on this node and A on the peer");
     assert_eq!(alice.closed, [SocketId(1), SocketId(2)]);
 }
 
 #[test]
 fn shared_secret_on_only_one_side_fails_handshake() {
-    let mut wants = alice_meets_bob(with_secret("x"), "");
+    let mut wants = alice_connects_to_bob(with_secret("x"), "");
     wants.receive(1, &features());
     wants.receive(1, &bytes(PROTOCOL_C));
-    wants.is_alone("the peer has no shared-secret, and this side asks for one");
-    let mut has_no_snapshot = alice_meets_bob(config(), "");
-    has_no_snapshot.receive(1, &features());
-    has_no_snapshot.receive(1, &bytes(CHALLENGE));
-    let Some(HandshakeOutcome::Failed { reason, next }) = &has_no_snapshot.outcome else {
-        panic!("{:?}", has_no_snapshot.outcome)
+    wants.assert_standalone("this node requires a shared-secret, but the peer has none");
+    let mut without_secret = alice_connects_to_bob(config(), "");
+    without_secret.receive(1, &features());
+    without_secret.receive(1, &bytes(CHALLENGE));
+    let Some(HandshakeOutcome::Failed { reason, next }) = &without_secret.outcome else {
+        panic!("{:?}", without_secret.outcome)
     };
-    assert_eq!(reason.to_string(), "the peer asks for a shared-secret, and this side has none");
-    assert!(matches!(next, AfterFailure::TryAgain(_)), "the other side may change its mind");
+    assert_eq!(reason.to_string(), "the peer requires a shared-secret, but this node has none");
+    assert!(matches!(next, AfterFailure::TryAgain(_)), "the peer's configuration may change");
 }
 
 #[test]
 fn disjoint_version_ranges_are_rejected() {
-    let mut alice = alice_meets_bob(config(), "");
+    let mut alice = alice_connects_to_bob(config(), "");
     let mut newer = features();
     (newer[11], newer[19]) = (110, 121);
     alice.receive(1, &newer);
-    alice.is_alone("this side speaks versions 86-101, the peer 110-121");
+    alice.assert_standalone(
+        "no common protocol version: this node supports 86-101, the peer supports 110-121",
+    );
 }
 
 #[test]
 fn version_86_peer_uses_old_header_format() {
-    let mut alice = alice_meets_bob(config(), "");
+    let mut alice = alice_connects_to_bob(config(), "");
     let mut old = features();
     old[19] = 86;
     alice.receive(1, &old);
@@ -280,7 +282,7 @@ fn version_86_peer_uses_old_header_format() {
 
 #[test]
 fn silent_peer_is_dropped_after_four_ping_timeouts() {
-    let mut alice = alice_meets_bob(config(), "");
+    let mut alice = alice_connects_to_bob(config(), "");
     let asked = alice.now;
     alice.wait();
     assert_eq!((alice.now - asked).as_secs(), 2);
@@ -288,8 +290,8 @@ fn silent_peer_is_dropped_after_four_ping_timeouts() {
     else {
         panic!()
     };
-    assert_eq!(reason.to_string(), "the peer did not send its FEATURES in time");
-    assert!((8..12).contains(&pause.as_secs()), "connect-int, more or less: {pause:?}");
+    assert_eq!(reason.to_string(), "timed out waiting for the peer's FEATURES packet");
+    assert!((8..12).contains(&pause.as_secs()), "the delay must be about connect-int: {pause:?}");
 }
 
 #[test]
@@ -299,7 +301,7 @@ fn invalid_and_silent_connections_are_closed() {
     assert_eq!(alice.closed, [SocketId(7)]);
     // Silent connections are closed after a timeout, and their number is limited.
     for conn in 10..30 {
-        alice.machine.handle_accepted(alice.now, SocketId(conn));
+        alice.handshake.handle_accepted(alice.now, SocketId(conn));
     }
     alice.act();
     assert_eq!(alice.closed.len(), 13);

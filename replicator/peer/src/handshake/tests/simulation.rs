@@ -45,8 +45,8 @@ macro_rules! both {
         impl HandshakeImpl {
             $(fn $name(&mut self $(, $argument: $kind)*) $(-> $result)? {
                 match self {
-                    HandshakeImpl::Ours(machine) => machine.$name($($argument),*),
-                    HandshakeImpl::Stock(machine) => machine.$name($($argument),*),
+                    HandshakeImpl::Ours(handshake) => handshake.$name($($argument),*),
+                    HandshakeImpl::Stock(handshake) => handshake.$name($($argument),*),
                 }
             })*
         }
@@ -67,8 +67,8 @@ both! {
 impl HandshakeImpl {
     fn next_deadline(&self) -> Mono {
         match self {
-            HandshakeImpl::Ours(machine) => machine.next_deadline(),
-            HandshakeImpl::Stock(machine) => machine.next_deadline(),
+            HandshakeImpl::Ours(handshake) => handshake.next_deadline(),
+            HandshakeImpl::Stock(handshake) => handshake.next_deadline(),
         }
     }
 }
@@ -160,7 +160,7 @@ impl HandshakeSimulation {
     fn run(&mut self, until: Duration) {
         loop {
             let deadlines = self.nodes.iter().map(|node| match &node.state {
-                SimNodeState::Trying(machine) => machine.next_deadline(),
+                SimNodeState::Trying(handshake) => handshake.next_deadline(),
                 _ => Mono::NEVER,
             });
             let deadline = deadlines.min().unwrap_or(Mono::NEVER).min(self.net.next_due());
@@ -180,20 +180,20 @@ impl HandshakeSimulation {
                 self.nodes[node].tries += 1;
                 let config = self.nodes[node].config.clone();
                 // A stock node's offer has no Plinth extension.
-                let machine = match config.offer.plinth {
+                let handshake = match config.offer.plinth {
                     Some(_) => HandshakeImpl::Ours(Box::new(Handshake::new(now, config))),
                     None => HandshakeImpl::Stock(Box::new(StockNodeModel::new(config))),
                 };
-                self.nodes[node].state = SimNodeState::Trying(machine);
+                self.nodes[node].state = SimNodeState::Trying(handshake);
             }
             SimEvent::Arrives { from, try_of } => {
                 let peer = &mut self.nodes[1 - from];
                 let link = match &mut peer.state {
-                    SimNodeState::Trying(machine) if self.reachable => {
+                    SimNodeState::Trying(handshake) if self.reachable => {
                         let link = self.net.connect();
                         self.callers.insert(link, from);
                         peer.links.insert(link, (LinkSide::Callee, VecDeque::new(), false));
-                        machine.handle_accepted(now, conn(link));
+                        handshake.handle_accepted(now, conn(link));
                         Some(link)
                     }
                     _ => None,
@@ -203,13 +203,13 @@ impl HandshakeSimulation {
             SimEvent::Answered { from, try_of, link } => {
                 let node = &mut self.nodes[from];
                 match (&mut node.state, link) {
-                    (SimNodeState::Trying(machine), Some(link)) if node.tries == try_of => {
+                    (SimNodeState::Trying(handshake), Some(link)) if node.tries == try_of => {
                         let ended = node.stillborn.remove(&link);
                         node.links.insert(link, (LinkSide::Caller, VecDeque::new(), ended));
-                        machine.handle_connected(now, &mut self.random, conn(link));
+                        handshake.handle_connected(now, &mut self.random, conn(link));
                     }
-                    (SimNodeState::Trying(machine), None) if node.tries == try_of => {
-                        machine.handle_connect_failed(now, &mut self.random);
+                    (SimNodeState::Trying(handshake), None) if node.tries == try_of => {
+                        handshake.handle_connect_failed(now, &mut self.random);
                     }
                     (_, Some(link)) => self.net.close(now, link, LinkSide::Caller),
                     _ => {}
@@ -218,9 +218,9 @@ impl HandshakeSimulation {
             SimEvent::Cut => {
                 let links: Vec<LinkId> = self.net.links().collect();
                 for link in links {
-                    let heard =
+                    let noticed_at =
                         [0, 1].map(|_| now + self.random.time(Duration::ZERO, Duration::from_secs(1)));
-                    self.net.cut(link, heard[0], heard[1]);
+                    self.net.cut(link, noticed_at[0], noticed_at[1]);
                 }
             }
             SimEvent::Reachable(reachable) => self.reachable = reachable,
@@ -261,10 +261,10 @@ impl HandshakeSimulation {
             }
         }
         for node in &mut self.nodes {
-            if let SimNodeState::Trying(machine) = &mut node.state
-                && machine.next_deadline() <= now
+            if let SimNodeState::Trying(handshake) = &mut node.state
+                && handshake.next_deadline() <= now
             {
-                machine.handle_deadline(now, &mut self.random);
+                handshake.handle_deadline(now, &mut self.random);
             }
         }
     }
@@ -280,8 +280,8 @@ impl HandshakeSimulation {
         let now = self.time.now();
         loop {
             self.feed(node);
-            let SimNodeState::Trying(machine) = &mut self.nodes[node].state else { return };
-            let Some(action) = machine.poll_action() else { return };
+            let SimNodeState::Trying(handshake) = &mut self.nodes[node].state else { return };
+            let Some(action) = handshake.poll_action() else { return };
             match action {
                 HandshakeAction::Connect => {
                     let try_of = self.nodes[node].tries;
@@ -296,7 +296,7 @@ impl HandshakeSimulation {
                 HandshakeAction::Done(HandshakeOutcome::Connected(connected)) => {
                     let open = [connected.data, connected.meta].map(|conn| LinkId(conn.0));
                     let links = &self.nodes[node].links;
-                    assert!(links.keys().all(|link| open.contains(link)), "no connection is forgotten");
+                    assert!(links.keys().all(|link| open.contains(link)), "a connection was leaked");
                     self.nodes[node].state = SimNodeState::Connected(connected);
                 }
                 HandshakeAction::Done(HandshakeOutcome::Failed { reason, next }) => {
@@ -328,15 +328,15 @@ impl HandshakeSimulation {
             let SimNode { state, links, .. } = &mut self.nodes[node];
             let Some((_, bytes, ended)) = links.get_mut(&link) else { continue };
             match state {
-                SimNodeState::Trying(machine) => {
-                    while let n @ 1.. = machine.room(conn(link)).min(bytes.len()) {
+                SimNodeState::Trying(handshake) => {
+                    while let n @ 1.. = handshake.room(conn(link)).min(bytes.len()) {
                         let piece: Vec<u8> = bytes.drain(..n).collect();
-                        machine.handle_received(now, &mut self.random, conn(link), &piece);
+                        handshake.handle_received(now, &mut self.random, conn(link), &piece);
                     }
                     // A stock node sees a close only after it has read all earlier bytes, whether it wants them or not.
-                    if *ended && (bytes.is_empty() || matches!(machine, HandshakeImpl::Ours(_))) {
+                    if *ended && (bytes.is_empty() || matches!(handshake, HandshakeImpl::Ours(_))) {
                         links.remove(&link);
-                        machine.handle_closed(now, &mut self.random, conn(link));
+                        handshake.handle_closed(now, &mut self.random, conn(link));
                     }
                 }
                 SimNodeState::Connected(_) if *ended => return self.lost(node),
@@ -352,14 +352,14 @@ impl HandshakeSimulation {
         else {
             let states = self.nodes.each_ref().map(|node| match &node.state {
                 SimNodeState::Waiting => "waiting".to_owned(),
-                SimNodeState::Trying(machine) => format!("{machine:?}"),
+                SimNodeState::Trying(handshake) => format!("{handshake:?}"),
                 SimNodeState::Connected(_) => "connected".to_owned(),
-                SimNodeState::Alone(why) => format!("alone: {why}"),
+                SimNodeState::Alone(message) => format!("StandAlone: {message}"),
             });
             panic!("after {:?}: {states:#?}", self.time.now());
         };
         assert_eq!((one.data, one.meta), (two.data, two.meta));
-        assert_ne!(one.resolves_conflicts, two.resolves_conflicts, "one of them resolves conflicts");
+        assert_ne!(one.resolves_conflicts, two.resolves_conflicts, "exactly one node must resolve conflicts");
         assert_eq!((one.agreed, one.sends), (two.agreed, two.receives));
         let plinths = self.nodes.iter().all(|node| node.config.offer.plinth.is_some());
         assert_eq!(one.agreed.plinth.is_some(), plinths);
@@ -410,7 +410,7 @@ fn handshake_succeeds_on_first_attempt_without_faults() {
     });
     tenths.sort_unstable();
     let median = tenths[tenths.len() / 2];
-    assert!(median <= 20 || tenths.len() < 100, "commonly after {median} tenths of a second");
+    assert!(median <= 20 || tenths.len() < 100, "the median is {median} tenths of a second");
 }
 
 #[test]
@@ -446,7 +446,10 @@ fn mismatched_settings_leave_both_nodes_standalone() {
         let mut world = HandshakeSimulation::new(seed, [ours, other]);
         world.run(Duration::from_secs(120));
         for node in &world.nodes {
-            assert!(matches!(&node.state, SimNodeState::Alone(why) if !why.is_empty()), "seed {seed}");
+            assert!(
+                matches!(&node.state, SimNodeState::Alone(message) if !message.is_empty()),
+                "seed {seed}"
+            );
         }
     });
 }

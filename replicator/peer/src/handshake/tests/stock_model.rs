@@ -92,7 +92,7 @@ impl StockNodeModel {
             self.data = Some(conn);
             Hello::InitialData
         } else {
-            assert_eq!(self.meta, None, "it connects only for what is missing");
+            assert_eq!(self.meta, None, "the node connects only if a connection is missing");
             self.meta = Some((conn, false));
             Hello::InitialMeta
         };
@@ -130,7 +130,7 @@ impl StockNodeModel {
                     self.introduced(now, entropy, conn, hello);
                 }
             }
-            _ => unreachable!("there was no room"),
+            _ => unreachable!("the model accepts no bytes in this phase"),
         }
     }
 

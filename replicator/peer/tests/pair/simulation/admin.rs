@@ -11,18 +11,18 @@ use crate::invariants::Invariant;
 /// Declares both disks equal as soon as one node has connected.
 pub fn equal_at_once(plan: SimPlan) {
     let mut world = PairSimulation::new(plan);
-    world.run_until("they have met", |world| world.state(0).connection == Conn::Connected);
+    world.run_until("the first node is connected", |world| world.state(0).connection == Conn::Connected);
     world.wish(0, AdminAction::DisksAreEqual);
     world.settle("both are connected");
     let states = [0, 1].map(|node| world.state(node));
-    Invariant::Same.demand(world.is_whole(), || format!("{plan:?}: {states:?}"));
+    Invariant::Same.demand(world.is_in_sync(), || format!("{plan:?}: {states:?}"));
 }
 
 impl PairSimulation {
-    pub fn wish(&mut self, node: usize, wish: AdminAction) {
-        say!(self, "{node}'s admin wants {wish:?}");
+    pub fn wish(&mut self, node: usize, action: AdminAction) {
+        say!(self, "{node}'s admin requests {action:?}");
         let now = self.time.now();
-        self.nodes[node].call(now, |r, cx| r.wish(cx, 0, wish));
+        self.nodes[node].call(now, |r, cx| r.wish(cx, 0, action));
     }
 
     /// Corrupts blocks on one disk. A verify must find exactly those blocks, and the other node's data must repair them.
@@ -48,15 +48,15 @@ impl PairSimulation {
             self.settle("another connection");
             return self.check();
         }
-        let (by, wish) =
+        let (by, action) =
             if by == 0 { (0, AdminAction::InvalidatePeer) } else { (1, AdminAction::Invalidate) };
-        self.wish(by, wish);
+        self.wish(by, action);
         self.settle("a full resync");
         self.check();
     }
 
     /// Performs a random administrator action while the device is in use.
-    pub(super) fn wish_something(&mut self) {
+    pub(super) fn random_admin_action(&mut self) {
         let node = self.random.below(2) as usize;
         if self.is_off[node] {
             return;
@@ -67,18 +67,18 @@ impl PairSimulation {
             return self.nodes[node].call(now, |r, cx| r.part(cx));
         }
         if self.random.one_in(4) && !(self.plan.cuts > 0 && self.is_primary[node]) {
-            say!(self, "{node}'s admin takes the disk away");
+            say!(self, "{node}'s admin detaches the disk");
             let now = self.time.now();
             return self.nodes[node].call(now, |r, cx| r.detach(cx, 0, false));
         }
-        let wish = match self.random.below(6) {
+        let action = match self.random.below(6) {
             0 | 1 => AdminAction::Verify(0..0),
             2 => AdminAction::Invalidate,
             3 => AdminAction::InvalidatePeer,
             4 => AdminAction::PauseSync(true),
             _ => AdminAction::SuspendIo(true),
         };
-        let loser = match wish {
+        let loser = match action {
             AdminAction::Invalidate => Some(node),
             AdminAction::InvalidatePeer => Some(1 - node),
             _ => None,
@@ -87,9 +87,9 @@ impl PairSimulation {
         if self.plan.cuts > 0 && loser.is_some_and(|loser| self.is_primary[loser]) {
             return;
         }
-        self.wish(node, wish.clone());
+        self.wish(node, action.clone());
         let after = self.random.time(us(100), us(10_000));
-        let goes_on = match wish {
+        let goes_on = match action {
             AdminAction::PauseSync(_) => AdminAction::PauseSync(false),
             AdminAction::SuspendIo(_) => AdminAction::SuspendIo(false),
             _ => return,
@@ -98,22 +98,22 @@ impl PairSimulation {
     }
 
     /// Resumes a paused resync or suspended I/O.
-    pub(super) fn go_on(&mut self, node: usize, wish: AdminAction) {
+    pub(super) fn go_on(&mut self, node: usize, action: AdminAction) {
         if self.is_off[node] {
             return;
         }
         let fencing = self.nodes[node].resource.state(0).is_some_and(|s| s.suspended_fencing);
-        if fencing && wish == AdminAction::SuspendIo(false) {
+        if fencing && action == AdminAction::SuspendIo(false) {
             // Resuming now would declare the peer fenced, which is not known yet.
-            self.time.after(us(5000), SimEvent::GoOn(node, wish));
+            self.time.after(us(5000), SimEvent::GoOn(node, action));
         } else {
-            self.wish(node, wish);
+            self.wish(node, action);
         }
     }
 
     /// Starts a verify as soon as both disks are in sync.
     pub(super) fn verify_sometime(&mut self) {
-        if !self.is_whole() || self.is_dark {
+        if !self.is_in_sync() || self.is_blackout {
             self.time.after(us(1000), SimEvent::Verify);
             return;
         }

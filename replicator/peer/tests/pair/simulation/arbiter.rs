@@ -12,8 +12,8 @@ use super::{PairSimulation, SimEvent, say, us};
 
 impl PairSimulation {
     /// Handles a node's request to continue after it has lost its peer.
-    pub(super) fn fence(&mut self, node: usize, life: u32) {
-        if self.is_off[node] || self.lives[node] != life {
+    pub(super) fn fence(&mut self, node: usize, incarnation: u32) {
+        if self.is_off[node] || self.incarnations[node] != incarnation {
             self.fences -= 1;
             return;
         }
@@ -29,23 +29,23 @@ impl PairSimulation {
         }
         if self.claim.is_some() {
             // The peer has the claim. This node will either be told to demote itself, or ask again.
-            self.time.after(us(2000), SimEvent::Fence(node, life));
+            self.time.after(us(2000), SimEvent::Fence(node, incarnation));
             return;
         }
-        say!(self, "{node} says first that it lost the other one");
+        say!(self, "{node} is the first to report its peer as lost");
         self.claim = Some(node);
         let after = self.random.time(us(50), us(5000));
-        self.time.after(after, SimEvent::GiveUp(1 - node, self.lives[1 - node]));
+        self.time.after(after, SimEvent::GiveUp(1 - node, self.incarnations[1 - node]));
         // The node gets its verdict after the peer has demoted itself or restarted.
-        self.time.after(after + us(1000), SimEvent::Harmless(node, life));
+        self.time.after(after + us(1000), SimEvent::PeerDemoted(node, incarnation));
     }
 
     /// Demotes a node, because its peer continues.
-    pub(super) fn give_up(&mut self, node: usize, life: u32) {
-        if self.is_off[node] || self.lives[node] != life || self.claim != Some(1 - node) {
+    pub(super) fn give_up(&mut self, node: usize, incarnation: u32) {
+        if self.is_off[node] || self.incarnations[node] != incarnation || self.claim != Some(1 - node) {
             return;
         }
-        say!(self, "{node} gives up");
+        say!(self, "{node} demotes itself");
         let now = self.time.now();
         self.nodes[node].call(now, |r, cx| {
             r.disconnected(cx, Conn::WFConnection);
@@ -53,14 +53,14 @@ impl PairSimulation {
         });
         self.is_up[node] = false;
         // A new incarnation cancels this node's pending request to fence its peer.
-        self.lives[node] += 1;
+        self.incarnations[node] += 1;
         self.time.after(us(3000), SimEvent::Promote(node));
     }
 
     /// Notifies the node with the claim that its peer has demoted itself.
-    pub(super) fn hear_harmless(&mut self, node: usize, life: u32) {
+    pub(super) fn handle_peer_demoted(&mut self, node: usize, incarnation: u32) {
         self.fences -= 1;
-        if self.is_off[node] || self.lives[node] != life || self.claim != Some(node) {
+        if self.is_off[node] || self.incarnations[node] != incarnation || self.claim != Some(node) {
             return;
         }
         self.claim = None;

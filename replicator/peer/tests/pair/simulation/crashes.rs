@@ -11,7 +11,7 @@ use crate::sim_node::SimNode;
 impl PairSimulation {
     /// Cuts the power of one node, once both nodes are in sync.
     pub(super) fn accident(&mut self) {
-        if !self.is_whole() {
+        if !self.is_in_sync() {
             self.time.after(us(2000), SimEvent::Crash);
             return;
         }
@@ -47,13 +47,13 @@ impl PairSimulation {
     /// Cuts the power of both nodes at once.
     pub(super) fn black_out(&mut self) {
         let is_target = [0, 1].map(|node| self.state(node).connection == Conn::SyncTarget);
-        if self.patience > 0 && is_target == [false; 2] {
-            self.patience -= 1;
+        if self.postponements > 0 && is_target == [false; 2] {
+            self.postponements -= 1;
             self.time.after(us(500), SimEvent::Blackout);
             return;
         }
         say!(self, "both are off");
-        (self.is_dark, self.was_target) = (true, is_target);
+        (self.is_blackout, self.was_target) = (true, is_target);
         for node in 0..2 {
             if !self.is_off[node] {
                 self.crash(node);
@@ -66,12 +66,12 @@ impl PairSimulation {
     pub(super) fn start(&mut self, node: usize) {
         say!(self, "{node} starts");
         self.is_off[node] = false;
-        self.lives[node] += 1;
+        self.incarnations[node] += 1;
         let now = self.time.now();
         let (disk, seed) = (self.nodes[node].disk.clone(), self.random.next_u64());
         self.nodes[node] = SimNode::start(disk, self.config, seed, now);
         self.nodes[node].lies = self.lies;
-        if self.is_dark && self.was_target[node] && self.is_off[1 - node] {
+        if self.is_blackout && self.was_target[node] && self.is_off[1 - node] {
             // Try to promote the interrupted resync target, as a careless administrator might.
             self.nodes[node].call(now, |r, cx| r.promote(cx, 0, false));
             let state = self.state(node);

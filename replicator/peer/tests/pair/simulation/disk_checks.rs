@@ -51,7 +51,7 @@ impl PairSimulation {
         Invariant::InOrder.demand(newest.0 <= oldest.0, || {
             let SimPlan { seed, .. } = self.plan;
             format!(
-                "{seed}: {node} has what was written at {newest:?}, and not what was answered at {oldest:?}"
+                "{seed}: {node} has the write started at {newest:?}, but not the one completed at {oldest:?}"
             )
         });
     }
@@ -62,15 +62,15 @@ impl PairSimulation {
         for (block, [a, b]) in self.contents() {
             let is_marked = marks.iter().any(|marks| marks(place(block) / BLOCK));
             Invariant::Marked.demand(a == b || is_marked, || {
-                format!("{:?}: block {block} is {a} and {b}, and nothing says so", self.plan)
+                format!("{:?}: block {block} is {a} and {b}, but is not marked", self.plan)
             });
         }
     }
 
     /// Once both nodes are back in sync, checks that flushed data survived, and adopts the disk contents as the new baseline.
-    pub(super) fn see_light(&mut self) {
+    pub(super) fn end_blackout(&mut self) {
         say!(self, "both are back with the same data");
-        self.is_dark = false;
+        self.is_blackout = false;
         let contents: Vec<_> = self.contents().collect();
         for (block, [a, b]) in contents {
             Invariant::Same.demand(a == b, || format!("{:?}: block {block} is {a} and {b}", self.plan));

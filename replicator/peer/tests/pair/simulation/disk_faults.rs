@@ -15,7 +15,7 @@ const GROWTH_BYTES: u64 = 2 << 20;
 impl PairSimulation {
     /// Injects errors into one disk, once both disks are in sync.
     pub(super) fn err(&mut self) {
-        if !self.is_whole() || self.is_dark {
+        if !self.is_in_sync() || self.is_blackout {
             self.time.after(us(1000), SimEvent::Err);
             return;
         }
@@ -27,7 +27,7 @@ impl PairSimulation {
         // Fail the data, the metadata, or both.
         let data = EXTENTS * EXTENT;
         let range = [0..data, data..u64::MAX, 0..u64::MAX][self.random.below(3) as usize].clone();
-        say!(self, "{node}'s disk errs: {on:?} of {range:?}");
+        say!(self, "{node}'s disk fails: {on:?} of {range:?}");
         let fault = Fault::everywhere(on, FaultEffect::Fail(IoErrorKind::Medium)).within(range).times(3);
         self.nodes[node].disk.inject(fault);
     }
@@ -46,7 +46,7 @@ impl PairSimulation {
             self.nodes[node].grow(EXTENTS * EXTENT + METADATA_BYTES + GROWTH_BYTES);
         }
         let after = self.random.time(us(100), us(10_000));
-        self.time.after(after, SimEvent::Attach(node, self.lives[node]));
+        self.time.after(after, SimEvent::Attach(node, self.incarnations[node]));
     }
 
     /// Detaches a node's disk so that it can grow. The other node's disk follows.
@@ -58,7 +58,7 @@ impl PairSimulation {
             }
             return;
         }
-        if self.is_whole() && !self.is_dark {
+        if self.is_in_sync() && !self.is_blackout {
             self.grows[node] = true;
             self.nodes[node].call(now, |r, cx| r.detach(cx, 0, false));
         }

@@ -58,7 +58,7 @@ pub struct SimPlan {
     /// How often a disk fails.
     pub disk_errors: u32,
     /// The number of administrator actions.
-    pub wishes: u32,
+    pub admin_actions: u32,
     /// The number of verify runs.
     pub verifies: u32,
     /// Both disks grow.
@@ -85,7 +85,7 @@ impl SimPlan {
 
     /// Whether the plan includes events that may cause an administrator's request to be rejected.
     fn has_accidents(&self) -> bool {
-        self.cuts + self.crashes + self.wishes + self.blackouts + self.disk_errors + self.verifies > 0
+        self.cuts + self.crashes + self.admin_actions + self.blackouts + self.disk_errors + self.verifies > 0
             || self.flaps + self.timeouts > 0
             || self.grows
     }
@@ -133,7 +133,7 @@ pub enum SimEvent {
     /// A node is told to demote itself, because its peer continues.
     GiveUp(usize, u32),
     /// A node learns that its peer has demoted itself.
-    Harmless(usize, u32),
+    PeerDemoted(usize, u32),
     /// A node that has returned becomes primary again.
     Promote(usize),
     Wish,
@@ -171,7 +171,7 @@ pub struct PairSimulation {
     /// Nodes without power.
     is_off: [bool; 2],
     /// Each node's incarnation number.
-    lives: [u32; 2],
+    incarnations: [u32; 2],
     /// The nodes that should be primary.
     is_primary: [bool; 2],
     fences: u32,
@@ -182,9 +182,9 @@ pub struct PairSimulation {
     is_cut: bool,
     is_connecting: bool,
     /// Both nodes lost power, and are not back in sync yet. Users wait meanwhile.
-    is_dark: bool,
+    is_blackout: bool,
     /// How many more times a blackout is postponed to wait for a resync.
-    patience: u32,
+    postponements: u32,
     /// Whether each node was a resync target at the time of the blackout.
     was_target: [bool; 2],
     /// The disks that will be larger when they are reattached. `has_failed` marks the disks that failed.
@@ -258,7 +258,7 @@ impl PairSimulation {
         let mut config = config();
         config.rules.two_primaries = plan.primaries == 2;
         config.rules.verifies = true;
-        if plan.primaries == 2 || plan.wishes > 0 && plan.seed.is_multiple_of(3) {
+        if plan.primaries == 2 || plan.admin_actions > 0 && plan.seed.is_multiple_of(3) {
             config.rules.fencing = FencingPolicy::ResourceAndStonith;
         }
         if plan.ahead && plan.seed % 4 == 3 {
@@ -287,15 +287,15 @@ impl PairSimulation {
             breaks_in: None,
             flaps: 0,
             is_off: [false; 2],
-            lives: [0; 2],
+            incarnations: [0; 2],
             is_primary: [false; 2],
             fences: 0,
             claim: None,
             is_broken: false,
             is_cut: false,
             is_connecting: false,
-            is_dark: false,
-            patience: 0,
+            is_blackout: false,
+            postponements: 0,
             was_target: [false; 2],
             grows: [false; 2],
             has_failed: [false; 2],
@@ -323,17 +323,17 @@ impl PairSimulation {
             self.time.after(us(10), SimEvent::User(node));
         }
         self.plan_accidents();
-        self.settle("all requests are over");
+        self.settle("all requests have completed");
         Invariant::Words.demand(self.refused.is_empty(), || format!("{:?}: {:?}", self.plan, self.refused));
         self.check();
-        if self.plan.wishes > 0 || self.plan.drbd {
+        if self.plan.admin_actions > 0 || self.plan.drbd {
             self.plant();
         }
     }
 
     /// Connects both nodes, and promotes those that the plan makes primary.
     pub fn begin(&mut self) {
-        self.settle("both disks are there");
+        self.settle("both disks are attached");
         // Skip the initial sync as an administrator would, because both disks are new and identical.
         self.wish(0, AdminAction::DisksAreEqual);
         self.settle("both are connected");
@@ -351,7 +351,7 @@ impl PairSimulation {
         let all: [(u32, fn() -> SimEvent); 9] = [
             (plan.cuts, || SimEvent::Cut),
             (plan.crashes, || SimEvent::Crash),
-            (plan.wishes, || SimEvent::Wish),
+            (plan.admin_actions, || SimEvent::Wish),
             (plan.lags, || SimEvent::Lag),
             (plan.timeouts, || SimEvent::Timeout),
             (plan.blackouts, || SimEvent::Blackout),
@@ -369,13 +369,13 @@ impl PairSimulation {
         if plan.flaps > 0 {
             self.breaks_in = Some(self.random.below(300));
         }
-        self.patience = if self.random.one_in(3) { 0 } else { 100 };
+        self.postponements = if self.random.one_in(3) { 0 } else { 100 };
         self.lies = plan.mutation;
         self.nodes.iter_mut().for_each(|node| node.lies = plan.mutation);
     }
 
     /// Reconnects the nodes, and runs until they are idle.
-    pub fn start_anew(&mut self) {
+    pub fn reconnect(&mut self) {
         self.hang_up();
         self.settle("another connection");
     }
@@ -385,11 +385,11 @@ impl PairSimulation {
         self.run_until(what, PairSimulation::is_quiet);
     }
 
-    fn run_until(&mut self, what: &str, mut is_over: impl FnMut(&mut PairSimulation) -> bool) {
+    fn run_until(&mut self, what: &str, mut is_done: impl FnMut(&mut PairSimulation) -> bool) {
         let end = self.time.now() + Duration::from_secs(100);
         loop {
             self.work();
-            if is_over(self) {
+            if is_done(self) {
                 return;
             }
             let on = self.nodes.iter().zip(self.is_off).filter(|(_, off)| !off);
@@ -401,14 +401,14 @@ impl PairSimulation {
             }
         }
         let states = self.nodes.each_mut().map(|n| (n.resource.state(0), n.resource.out_of_sync(0)));
-        Invariant::AtRest.demand(is_over(self), || {
+        Invariant::AtRest.demand(is_done(self), || {
             let SimPlan { seed, .. } = self.plan;
-            format!("{seed}: {what}: not over after 100 s: {states:?}, {:?}, {:?}", self.refused, self.asked)
+            format!("{seed}: {what}: timed out after 100 s: {states:?}, {:?}, {:?}", self.refused, self.asked)
         });
     }
 
     fn is_quiet(&mut self) -> bool {
-        self.time.planned().next().is_none() && !self.is_dark && self.asked.is_empty() && self.are_idle()
+        self.time.planned().next().is_none() && !self.is_blackout && self.asked.is_empty() && self.are_idle()
     }
 
     /// Returns a node's state, or `UNCONFIGURED_STATE` while it is off.
@@ -423,7 +423,7 @@ impl PairSimulation {
     }
 
     /// Whether both nodes are connected and up to date.
-    fn is_whole(&self) -> bool {
+    fn is_in_sync(&self) -> bool {
         let whole = |n: &SimNode| {
             n.resource.state(0).is_some_and(|s| {
                 (s.disk, s.peer_disk) == (DiskState::UpToDate, DiskState::UpToDate)
@@ -449,8 +449,8 @@ impl PairSimulation {
                 break;
             }
         }
-        if self.is_dark && self.is_whole() && self.are_idle() {
-            self.see_light();
+        if self.is_blackout && self.is_in_sync() && self.are_idle() {
+            self.end_blackout();
         }
         self.connect_soon();
     }
@@ -472,20 +472,22 @@ impl PairSimulation {
             SimEvent::Crash => self.accident(),
             SimEvent::Blackout => self.black_out(),
             SimEvent::Start(node) => self.start(node),
-            SimEvent::Fence(node, life) => self.fence(node, life),
-            SimEvent::GiveUp(node, life) => self.give_up(node, life),
-            SimEvent::Harmless(node, life) => self.hear_harmless(node, life),
+            SimEvent::Fence(node, incarnation) => self.fence(node, incarnation),
+            SimEvent::GiveUp(node, incarnation) => self.give_up(node, incarnation),
+            SimEvent::PeerDemoted(node, incarnation) => self.handle_peer_demoted(node, incarnation),
             SimEvent::Promote(node) => self.promote(node),
             SimEvent::Err => self.err(),
-            SimEvent::Attach(node, life) if self.lives[node] == life && !self.is_off[node] => {
-                say!(self, "{node} has its disk again");
+            SimEvent::Attach(node, incarnation)
+                if self.incarnations[node] == incarnation && !self.is_off[node] =>
+            {
+                say!(self, "{node} reattaches its disk");
                 self.nodes[node].attach(now);
             }
             SimEvent::Attach(..) => {}
             SimEvent::Grow(node) => self.grow(node),
-            SimEvent::Wish => self.wish_something(),
+            SimEvent::Wish => self.random_admin_action(),
             SimEvent::Verify => self.verify_sometime(),
-            SimEvent::GoOn(node, wish) => self.go_on(node, wish),
+            SimEvent::GoOn(node, action) => self.go_on(node, action),
         }
     }
 }

@@ -160,7 +160,7 @@ impl PairSimulation {
     pub(super) fn lag(&mut self) {
         let (to, socket) = (self.random.below(2) as usize, self.random.below(3) as usize);
         let late = self.random.time(us(1000), us(20_000));
-        say!(self, "what goes to {to} on socket {socket} takes {late:?} longer");
+        say!(self, "packets to {to} on socket {socket} take {late:?} longer");
         match self.lags[to].get_mut(socket) {
             Some(one) => *one = late,
             None => self.lags[to] = [late; 2],
@@ -175,7 +175,7 @@ impl PairSimulation {
         if self.is_broken || self.is_up != [true; 2] {
             return;
         }
-        say!(self, "{node} waited too long for a sign of life");
+        say!(self, "{node} timed out waiting for a ping reply");
         self.lose(node);
         let last = self.arrivals[1 - node].into_iter().max().unwrap_or_default().max(self.time.now());
         let after = last.since(self.time.now()) + self.random.time(Duration::ZERO, us(30_000));
@@ -185,7 +185,7 @@ impl PairSimulation {
     /// A node has read everything from a connection that its peer has closed.
     pub(super) fn lose_last(&mut self, node: usize, line: u32) {
         if line == self.line && self.is_up[node] && !self.is_up[1 - node] {
-            say!(self, "{node} has read everything of a connection that is closed");
+            say!(self, "{node} reaches the end of a closed connection");
             self.line += 1;
             self.is_broken = true;
             self.lose(node);

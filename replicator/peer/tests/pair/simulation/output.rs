@@ -21,35 +21,35 @@ impl PairSimulation {
                 if let MetaPacket::RsWriteAck(ack) = &packet
                     && self.plan.drbd
                 {
-                    assert_eq!(ack.id, BlockId::SYNCER, "DRBD ends the connection at any other name");
+                    assert_eq!(ack.id, BlockId::SYNCER, "DRBD disconnects on any other block ID");
                 }
                 self.send(1 - node, SimSocket::Meta(packet));
             }
             EngineAction::Finish { request, result, .. } => self.finish(node, request, result),
-            EngineAction::HangUp(why) => {
-                say!(self, "{node} hangs up: {why:?}");
-                self.has_parted = why == DisconnectReason::Asked;
+            EngineAction::HangUp(reason) => {
+                say!(self, "{node} hangs up: {reason:?}");
+                self.has_parted = reason == DisconnectReason::Asked;
                 if !self.has_parted {
-                    self.refused.push(why);
+                    self.refused.push(reason);
                 }
                 self.hang_up();
             }
             EngineAction::Event { event, .. } => {
-                say!(self, "{node} tells {event:?}");
-                self.heed(node, event);
+                say!(self, "{node} reports {event:?}");
+                self.handle_event(node, event);
             }
             other => unreachable!("{other:?}"),
         }
     }
 
-    fn heed(&mut self, node: usize, event: Told) {
+    fn handle_event(&mut self, node: usize, event: Told) {
         match event {
-            Told::Answered(Err(why)) if self.plan.has_accidents() => {
-                say!(self, "{node} cannot do that: {why:?}");
+            Told::Answered(Err(reason)) if self.plan.has_accidents() => {
+                say!(self, "{node} rejects the action: {reason:?}");
             }
             Told::Answered(answer) => assert_eq!(answer, Ok(()), "{:?}", self.plan),
-            Told::PeerReturns => say!(self, "{node}'s peer leaves for a moment"),
-            Told::Parted(answer) => say!(self, "{node} may go: {answer:?}"),
+            Told::PeerReturns => say!(self, "{node}'s peer is restarting"),
+            Told::Parted(answer) => say!(self, "{node} has the reply to its disconnect request: {answer:?}"),
             Told::DiskFailed => {
                 self.has_failed[node] = true;
                 // The peer's disk is now the only one, so it must not fail.
@@ -59,19 +59,19 @@ impl PairSimulation {
             Told::Met(decision) => self.check_met(node, &decision),
             Told::VerifyFinished { differing } => {
                 Invariant::Verified.demand(differing == self.planted, || {
-                    format!("{:?}: {differing} blocks, and {} differ", self.plan, self.planted)
+                    format!("{:?}: found {differing} differing blocks, expected {}", self.plan, self.planted)
                 });
                 self.found.push(differing);
             }
             Told::FencePeer => {
-                assert!(!self.has_parted, "{:?}: who leaves in order is not fenced", self.plan);
+                assert!(!self.has_parted, "{:?}: a graceful disconnect must not cause fencing", self.plan);
                 if self.does(Mutation::FenceEarly) {
                     let now = self.time.now();
                     return self.nodes[node].call(now, |r, cx| r.mark_peer_fenced(cx));
                 }
                 self.fences += 1;
                 let after = self.random.time(us(100), us(20_000));
-                self.time.after(after, SimEvent::Fence(node, self.lives[node]));
+                self.time.after(after, SimEvent::Fence(node, self.incarnations[node]));
             }
             _ => {}
         }
@@ -87,7 +87,7 @@ impl PairSimulation {
         let written = packet.encode(&dialect, 0, digest, &mut head);
         let read =
             written.and_then(|bytes| Frame::split(&dialect, SocketKind::Data, bytes)).and_then(|parts| {
-                let (frame, head, _) = parts.expect("all of its head");
+                let (frame, head, _) = parts.expect("a complete packet head");
                 DataPacket::decode(&dialect, &frame, head)
             });
         Invariant::Words.demand(read.is_ok(), || format!("{:?}: {packet:?}: {read:?}", self.plan));
@@ -99,7 +99,7 @@ impl PairSimulation {
         if verdict == Ok(SyncVerdict::Equal) && !plan.drbd && !plan.splits {
             let bits = self.nodes[node].resource.out_of_sync(0);
             Invariant::Met.demand(bits == Some(0), || {
-                format!("{plan:?}: {node} does nothing, and {bits:?} blocks may differ")
+                format!("{plan:?}: {node} skips the resync, but {bits:?} blocks may differ")
             });
         }
         if self.met[node].is_none_or(|(line, _)| line != self.line) {

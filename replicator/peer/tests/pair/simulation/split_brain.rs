@@ -15,10 +15,10 @@ pub fn split(plan: SimPlan) {
     world.plan_accidents();
     world.is_cut = true;
     world.hang_up();
-    world.run_until("both are alone", |world| world.is_up == [false; 2]);
+    world.run_until("both are disconnected", |world| world.is_up == [false; 2]);
     let now = world.time.now();
     world.nodes[1].call(now, |r, cx| r.promote(cx, 0, false));
-    world.run_until("the other one is primary", |w| w.state(1).role == Role::Primary);
+    world.run_until("the second node is primary", |w| w.state(1).role == Role::Primary);
     for node in 0..2 {
         world.left = 20;
         world.time.after(us(10), SimEvent::User(node));
@@ -29,10 +29,10 @@ pub fn split(plan: SimPlan) {
         world.registers.clear();
     }
     let before = world.all();
-    Invariant::Split.demand(before[0] != before[1], || "both wrote the same".into());
+    Invariant::Split.demand(before[0] != before[1], || "the data did not diverge".into());
     world.is_cut = false;
-    world.run_until("both have met", |w| !w.refused.is_empty() || w.is_whole());
-    world.run_until("both know", |w| w.is_up == [false; 2] || w.is_whole());
+    world.run_until("the handshake has finished", |w| !w.refused.is_empty() || w.is_in_sync());
+    world.run_until("both have handled the result", |w| w.is_up == [false; 2] || w.is_in_sync());
     let is_refused = matches!(world.refused[..], [DisconnectReason::Refused(ConnectRefusal::SplitBrain), ..]);
     let has_all = world.all() == before;
     Invariant::Split.demand(is_refused && has_all, || format!("{plan:?}: {:?}, {has_all}", world.refused));
@@ -45,7 +45,7 @@ pub fn split(plan: SimPlan) {
     world.settle("a resync");
     let after = world.all();
     Invariant::Split.demand(after == [before[1 - loser].clone(), before[1 - loser].clone()], || {
-        format!("{plan:?}: not everything is the winner's")
+        format!("{plan:?}: the disks do not both have the winner's data")
     });
     assert_eq!(world.state(loser).disk, DiskState::UpToDate);
 }

@@ -23,7 +23,7 @@ impl PairSimulation {
         if self.left == 0 {
             return;
         }
-        if self.is_off[node] || self.is_dark || self.state(node).role != Role::Primary {
+        if self.is_off[node] || self.is_blackout || self.state(node).role != Role::Primary {
             self.time.after(us(2000), SimEvent::User(if self.plan.primaries == 1 { 1 - node } else { node }));
             return;
         }
@@ -33,7 +33,7 @@ impl PairSimulation {
         let count = 1 + self.random.below(BLOCKS_PER_EXTENT - first % BLOCKS_PER_EXTENT);
         let value = self.clock;
         let (mut request, asked) = self.request(first, count, value);
-        say!(self, "{node} asks {value}: {asked:?}");
+        say!(self, "{node} submits {value}: {asked:?}");
         request.push_frame(self.users.clone(), value);
         self.asked.insert(value, (node, asked.clone()));
         let now = self.time.now();
@@ -107,8 +107,8 @@ impl PairSimulation {
     fn finished(&mut self, node: usize, name: u64, request: &Request) {
         self.clock += 1;
         let now = self.clock;
-        let Some((_, asked)) = self.asked.remove(&name) else { panic!("{request:?} was over before") };
-        say!(self, "{node} has the answer to {name}");
+        let Some((_, asked)) = self.asked.remove(&name) else { panic!("{request:?} had already completed") };
+        say!(self, "{node} completes request {name}");
         match asked {
             UserRequest::Flush { begin } => {
                 assert_eq!(request.op, Op::Flush);
@@ -153,7 +153,7 @@ impl PairSimulation {
                 && (other.role, other.disk) == (Role::Primary, DiskState::UpToDate)
                 && !is_suspended(&other);
             return Invariant::Alone.demand(!goes_on, || {
-                format!("{:?}: {node} answers {value} alone: {own:?} and {other:?}", self.plan)
+                format!("{:?}: {node} completes {value} alone: {own:?} and {other:?}", self.plan)
             });
         }
         let is_with_both = !self.plan.ahead
@@ -164,7 +164,7 @@ impl PairSimulation {
             let has = self.nodes.each_ref().map(|node| node.shows(place(*block)));
             let register = &self.registers[block];
             Invariant::OnBoth.demand(has.iter().all(|content| !register.is_older(*content, value)), || {
-                format!("{:?}: {value} is answered, and block {block} is {has:?}", self.plan)
+                format!("{:?}: {value} has completed, but block {block} is {has:?}", self.plan)
             });
         }
     }
