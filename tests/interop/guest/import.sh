@@ -1,11 +1,11 @@
-# The kernel's initiator, and its target with nothing in it yet.
+# Starts the kernel's initiator and its target, which is still unconfigured.
 for m in configfs target_core_mod target_core_file iscsi_target_mod; do modprobe "$m"; done
 grep -q ' /sys/kernel/config ' /proc/mounts || mount -t configfs configfs /sys/kernel/config
 mkdir -p /var/target/pr /srv /etc/iscsi/ifaces
 ip link set lo up
 start_initiator
 
-# see PORTAL TARGET INITIATOR [KEY=VALUE...]: a line for each disk, with all that it is known by; or that the login is refused.
+# see PORTAL TARGET INITIATOR [KEY=VALUE...]: prints each disk's identifiers on one line, or "refused" if the login fails.
 see() {
   local at=(-m node -p "$1" -T "$2" -I "${3##*:}") changes=() pair unit file value
   printf 'iface.transport_name = tcp\niface.initiatorname = %s\n' "$3" >"/etc/iscsi/ifaces/${3##*:}"

@@ -1,4 +1,4 @@
-# What every job uses. 10.0.2.2 is the host's 127.0.0.1.
+# Helpers for every job. 10.0.2.2 is the host's 127.0.0.1.
 set -Eeuo pipefail
 trap 'echo "peer-failed: line $LINENO: $BASH_COMMAND: status $?"' ERR
 host=10.0.2.2
@@ -11,12 +11,12 @@ fail() {
   echo "peer-failed: $*"; exit 1
 }
 mark() { echo "peer-mark: $*"; }
-# Waits until the host says so.
-await() { local line; while read -r line; do [ "$line" = "$1" ] && return 0; done; fail "the host never said $1"; }
+# Waits until the host sends this line.
+await() { local line; while read -r line; do [ "$line" = "$1" ] && return 0; done; fail "the host never sent $1"; }
 # retry SECONDS COMMAND...
-retry() { local left=$1; shift; until "$@"; do ((left-- > 0)) || fail "not so in time: $*"; sleep 1; done; }
+retry() { local left=$1; shift; until "$@"; do ((left-- > 0)) || fail "timed out waiting for: $*"; sleep 1; done; }
 
-# 21: it answers, and there are no sessions.
+# Exit code 21 means that iscsid responds and has no sessions.
 iscsid_answers() { local code=0; iscsiadm -m session >/dev/null 2>&1 || code=$?; [ $code = 21 ]; }
 start_initiator() {
   for m in iscsi_tcp sd_mod sg ext4; do modprobe "$m"; done
@@ -34,14 +34,14 @@ node() {
   done
 }
 
-login() { iscsiadm -m node -T "$1" -p "$host:$2" --login || fail "no login to $1 at port $2"; }
+login() { iscsiadm -m node -T "$1" -p "$host:$2" --login || fail "cannot log in to $1 at port $2"; }
 logout() { iscsiadm -m node -T "$1" -p "$host:$2" --logout; }
 
 # The name of the only disk, or of the Nth.
 disk_is_there() { ls /sys/block | grep -c '^sd' | grep -qx "$1"; }
 disk() { ls /sys/block | grep '^sd' | sed -n "${1:-1}p"; }
 
-# write_files DIR FIRST LAST: each synced before its checksum is noted, so that what is noted must be there.
+# write_files DIR FIRST LAST: each file is synced before its checksum is recorded, so every recorded file must survive.
 write_files() {
   local i
   for ((i = $2; i <= $3; i++)); do
@@ -51,7 +51,7 @@ write_files() {
   done
 }
 check_files() { (cd "$1" && sha256sum -c --status /tmp/sums 2>/dev/null || sha256sum -c -s /tmp/sums) || fail "checksums differ"; }
-# Writes of COUNT blocks or parts of them, anywhere in the first BLOCKS.
+# Issues COUNT writes of whole or partial blocks at random offsets in the first BLOCKS blocks.
 scatter() { # DEVICE COUNT BLOCKS
   local i
   for ((i = 0; i < $2; i++)); do

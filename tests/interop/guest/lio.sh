@@ -1,4 +1,4 @@
-# The kernel's own target (LIO), with a unit in a file, mutual CHAP, and digests as the initiator wants them.
+# The kernel's own target (LIO), with a file-backed LUN, mutual CHAP, and the digests that the initiator requests.
 for m in configfs target_core_mod target_core_file iscsi_target_mod; do modprobe "$m"; done
 grep -q ' /sys/kernel/config ' /proc/mounts || mount -t configfs configfs /sys/kernel/config
 mkdir -p /var/target/pr /disk
@@ -25,5 +25,5 @@ printf %s "$target_secret" >"$group/auth/password_mutual"
 echo 1 >"$group/enable"
 mark listening
 await end
-# What the kernel has to say of the round, for the console's log.
+# Copy the kernel log to the console log.
 dmesg | tail -n 30

@@ -1,4 +1,4 @@
-# Two sessions to one unit, joined by dm-multipath; each path is lost in turn while files are written.
+# Two sessions to one LUN, joined by dm-multipath; each path is lost in turn while files are written.
 start_initiator
 for m in dm_mod dm_multipath dm_service_time dm_round_robin scsi_dh_alua; do modprobe "$m"; done
 for port in $port1 $port2; do
@@ -7,7 +7,7 @@ for port in $port1 $port2; do
   login "$iqn" "$port"
 done
 retry 30 disk_is_there 2
-# No udevd runs here: multipathd wants to know of it that a disk is set up, and otherwise asks the disk itself (VPD page 83h).
+# No udevd runs here. multipathd needs a udev record that marks a disk as initialized, and reads the rest from VPD page 83h.
 mkdir -p /run/udev/data
 for name in $(ls /sys/block | grep '^sd'); do
   echo 'I:1' >"/run/udev/data/b$(cat "/sys/block/$name/dev")"
@@ -34,7 +34,7 @@ dmsetup mknodes
 dev=/dev/mapper/$name
 mkfs.ext4 -q -F "$dev"
 mount -t ext4 "$dev" /mnt
-# Writing never pauses while paths come and go.
+# Keep writing while paths fail and recover.
 (n=1; while [ ! -e /tmp/stop ]; do write_files /mnt $n $((n + 4)); n=$((n + 5)); mark wrote; done) &
 writer=$!
 mark "both paths"
@@ -42,7 +42,7 @@ for turn in 1 2; do
   await cut
   retry 60 active 1
   mark "one path"
-  await mended
+  await restored
   retry 90 active 2
   mark "both paths"
 done

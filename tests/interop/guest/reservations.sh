@@ -12,8 +12,8 @@ keys() { sg_persist --no-inquiry --in --read-keys "$dev" >/tmp/keys 2>/tmp/error
 retry 60 keys
 sg_persist --no-inquiry --in --read-reservation "$dev" >/tmp/reservation
 grep -qi abc123 /tmp/reservation || fail "the reservation is gone"
-grep -qi 'write exclusive, registrants only' /tmp/reservation || { cat /tmp/reservation; fail "it is another type"; }
-dd if=/dev/zero of="$dev" bs=4096 count=1 conv=fsync 2>/dev/null || fail "its holder cannot write"
+grep -qi 'write exclusive, registrants only' /tmp/reservation || { cat /tmp/reservation; fail "the reservation has a different type"; }
+dd if=/dev/zero of="$dev" bs=4096 count=1 conv=fsync 2>/dev/null || fail "the reservation holder cannot write"
 sg_persist --no-inquiry --out --release --param-rk=abc123 --prout-type=5 "$dev"
 sg_persist --no-inquiry --out --register --param-rk=abc123 --param-sark=0 "$dev"
 logout "$iqn" "$port"

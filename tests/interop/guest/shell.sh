@@ -1,4 +1,4 @@
-# Runs what the host says, line by line: see the module text of kernel/shell.rs. Emulated, each new process costs.
+# Runs the host's commands line by line (see kernel/shell.rs). It uses only builtins, because new processes are slow under emulation.
 echo 1 >/proc/sys/kernel/printk
 mark ready
 while read -r line; do

@@ -1,4 +1,4 @@
-# The daemon feeds softdog, disarms it when it ends, and has the guest reset when it is frozen.
+# The daemon feeds softdog, and disarms it when it exits. If the daemon is frozen, softdog resets the guest.
 modprobe softdog
 state() { [ "$(cat /sys/class/watchdog/watchdog0/state)" = "$1" ]; }
 start() {
@@ -11,7 +11,7 @@ start() {
 start
 sleep 10
 kill $daemon; wait $daemon
-state inactive || fail "a clean end left the watchdog armed"
+state inactive || fail "a clean shutdown left the watchdog armed"
 
 start
 kill -STOP $daemon

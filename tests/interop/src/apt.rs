@@ -85,12 +85,12 @@ pub fn require(needs: &[RequiredPackage<'_>]) -> Result<()> {
         );
     }
     if find_program("apt-get").is_none() {
-        bail!("missing: {}; there is no apt-get here to install them with", names.join(" "));
+        bail!("missing packages: {}; cannot install them without apt-get", names.join(" "));
     }
     install(&names)?;
     match missing.iter().find(|(_, shown_by)| !present(shown_by)) {
         None => Ok(()),
-        Some((package, shown_by)) => bail!("{package} was installed, but {shown_by} is still not there"),
+        Some((package, shown_by)) => bail!("{package} was installed, but {shown_by} is still missing"),
     }
 }
 
@@ -100,7 +100,7 @@ pub fn require(needs: &[RequiredPackage<'_>]) -> Result<()> {
 /// The directory is named after the first package. It is rebuilt unless `works` returns true, because a library that the host had
 /// earlier may have been removed.
 pub fn unpacked(names: &[&str], works: impl Fn(&Path) -> Result<bool>) -> Result<PathBuf> {
-    cache::entry(names.first().context("no package is named")?, works, |work, root| {
+    cache::entry(names.first().context("no package specified")?, works, |work, root| {
         // The set of missing libraries is unreliable while another process is installing packages.
         let lock = lock_apt()?;
         if download(names, work).is_err() {
@@ -117,17 +117,16 @@ pub fn unpacked(names: &[&str], works: impl Fn(&Path) -> Result<bool>) -> Result
 
 /// Returns the `LD_LIBRARY_PATH` for a directory from [`unpacked`].
 pub fn libraries(root: &Path) -> Result<OsString> {
-    let folders = ["usr/lib", "lib"].map(|lib| root.join(lib));
-    let from_host_settings =
-        folders.clone().map(|lib| lib.join(format!("{}-linux-gnu", std::env::consts::ARCH)));
-    Ok(std::env::join_paths(folders.iter().chain(&from_host_settings))?)
+    let directories = ["usr/lib", "lib"].map(|lib| root.join(lib));
+    let multiarch = directories.clone().map(|lib| lib.join(format!("{}-linux-gnu", std::env::consts::ARCH)));
+    Ok(std::env::join_paths(directories.iter().chain(&multiarch))?)
 }
 
-fn download(names: &[&str], folder: &Path) -> Result<()> {
+fn download(names: &[&str], directory: &Path) -> Result<()> {
     let planned = apt(&["install", "--simulate", "--no-install-recommends"]).args(names).success()?.stdout;
-    let lacking = planned.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
-    let libraries = lacking.filter(|name| name.starts_with("lib") && !name.ends_with("-dev"));
-    apt(&["download", "-q"]).args(names).args(libraries).dir(folder).success().map(drop)
+    let missing = planned.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+    let libraries = missing.filter(|name| name.starts_with("lib") && !name.ends_with("-dev"));
+    apt(&["download", "-q"]).args(names).args(libraries).dir(directory).success().map(drop)
 }
 
 fn apt(args: &[&str]) -> TestCommand {
@@ -170,7 +169,7 @@ fn install(names: &[&str]) -> Result<()> {
     let pinned = same_release(names)?;
     let pinned: Vec<&str> = pinned.iter().map(String::as_str).collect();
     apt(&[&options[..], &pinned].concat()).success().with_context(|| {
-        format!("cannot install {}; a plain install said:\n{}", names.join(" "), plain.text())
+        format!("cannot install {}; output of a plain install:\n{}", names.join(" "), plain.text())
     })?;
     Ok(())
 }
@@ -180,7 +179,7 @@ fn install(names: &[&str]) -> Result<()> {
 fn same_release(names: &[&str]) -> Result<Vec<String>> {
     let offered = TestCommand::new("apt-cache").args(["madison", "qemu-utils"]).success()?.stdout;
     let version = offered.lines().next().and_then(|line| line.split('|').nth(1)).map(str::trim);
-    let Some(version) = version else { bail!("apt-cache knows no qemu-utils") };
+    let Some(version) = version else { bail!("apt-cache does not list qemu-utils") };
     let mut pinned: Vec<String> =
         names.iter().filter(|n| !n.starts_with("qemu-")).map(ToString::to_string).collect();
     let mut qemu: Vec<&str> = names.iter().copied().filter(|n| n.starts_with("qemu-")).collect();
@@ -197,7 +196,7 @@ fn same_release(names: &[&str]) -> Result<Vec<String>> {
             .lines()
             .filter_map(|line| line.split('|').nth(1).map(str::trim))
             .find(|v| *v == version || *v == source)
-            .with_context(|| format!("no {package} of version {version} is offered"))?;
+            .with_context(|| format!("version {version} of {package} is not available"))?;
         pinned.push(format!("{package}={found}"));
     }
     Ok(pinned)

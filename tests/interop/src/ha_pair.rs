@@ -95,9 +95,9 @@ impl<'a> HaPair<'a> {
 
     /// Like `init`, but the command must succeed. Returns its output.
     pub fn made(&self, id: u8, more: &str) -> Result<String> {
-        let said = self.init(id, more)?;
-        ensure!(said.ok(), "plinth ha init: {:?}\n{}\n{}", said.code, said.text(), self.logs());
-        Ok(said.stdout)
+        let result = self.init(id, more)?;
+        ensure!(result.ok(), "plinth ha init: {:?}\n{}\n{}", result.code, result.text(), self.logs());
+        Ok(result.stdout)
     }
 
     /// Returns the tail of both nodes' logs.
@@ -112,7 +112,7 @@ impl<'a> HaPair<'a> {
         self.initiator.iscsiadm_ok(&["-m", "node", "-T", IQN, "--login"])?;
         let disks = self.initiator.attached()?;
         let first = disks.first().context("the target has no disk")?;
-        ensure!(disks.iter().all(|disk| disk.device == first.device), "not one disk: {disks:?}");
+        ensure!(disks.iter().all(|disk| disk.device == first.device), "expected a single disk: {disks:?}");
         Ok((found.lines().count(), first.device.clone()))
     }
 
@@ -126,13 +126,14 @@ impl<'a> HaPair<'a> {
         let status = self.ask(id, "services.status", &json!({})).ok()?;
         let nodes = status["nodes"].as_array()?.iter().filter(|node| node["state"] == "online");
         let service = status["services"].as_array()?.iter().find(|service| service["name"] == "san")?;
-        let is_well = status["settled"] == true && nodes.count() == online && service["state"] == "started";
-        service["owners"][0].as_str()?.rsplit('.').next()?.parse().ok().filter(|_| is_well)
+        let is_settled =
+            status["settled"] == true && nodes.count() == online && service["state"] == "started";
+        service["owners"][0].as_str()?.rsplit('.').next()?.parse().ok().filter(|_| is_settled)
     }
 
     /// Waits until node `id` is the only node online and runs the service.
     pub fn takes_over(&self, id: u8) -> Result<()> {
-        let has = until(EVENT_TIMEOUT, "the other node has the service", || {
+        let has = until(EVENT_TIMEOUT, "the other node runs the service", || {
             Ok(self.owner_by(id, 1).filter(|owner| *owner == id))
         });
         has.map(drop).with_context(|| self.logs())
@@ -149,7 +150,7 @@ impl<'a> HaPair<'a> {
                 && volume
                     .is_some_and(|v| v["state"]["disk"] == v["state"]["peer_disk"] && v["progress"].is_null())
         };
-        let owner = until(EVENT_TIMEOUT, "both nodes are well", || {
+        let owner = until(EVENT_TIMEOUT, "both nodes are healthy", || {
             Ok(self.owner_by(1, 2).filter(|owner| {
                 self.owner_by(2, 2) == Some(*owner) && meets_min_score(1) && meets_min_score(2)
             }))
@@ -159,8 +160,9 @@ impl<'a> HaPair<'a> {
 
     /// Moves the service and its disk's primary role to node `id`.
     pub fn move_to(&self, id: u8) -> Result<()> {
-        let wish = json!({ "move": { "service": "san-disk-clone", "node": Host(id).address().to_string() } });
-        self.ask(id, "services.wish", &wish).with_context(|| self.logs())?;
+        let request =
+            json!({ "move": { "service": "san-disk-clone", "node": Host(id).address().to_string() } });
+        self.ask(id, "services.wish", &request).with_context(|| self.logs())?;
         ensure!(self.well()? == id, "the service has not moved to node {id}\n{}", self.logs());
         Ok(())
     }

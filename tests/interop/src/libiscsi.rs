@@ -69,9 +69,9 @@ fn tool(name: &str) -> TestCommand {
     TestCommand::new(name).limit(Duration::from_secs(20))
 }
 
-fn says(output: &Output, wanted: &str) -> Result<()> {
+fn expect_output(output: &Output, wanted: &str) -> Result<()> {
     ensure!(output.ok(), "exit code {:?}: {}", output.code, output.text());
-    ensure!(output.stdout.contains(wanted), "it does not say {wanted:?}:\n{}", output.text());
+    ensure!(output.stdout.contains(wanted), "the output lacks {wanted:?}:\n{}", output.text());
     Ok(())
 }
 
@@ -79,7 +79,7 @@ fn discovery(target: &Target) -> Result<()> {
     for portal in target.portals() {
         let output = tool("iscsi-ls").arg(format!("iscsi://{portal}")).output()?;
         for iqn in [OPEN_IQN, CHAP_IQN] {
-            says(&output, &format!("Target:{iqn} Portal:{portal},1"))?;
+            expect_output(&output, &format!("Target:{iqn} Portal:{portal},1"))?;
         }
     }
     Ok(())
@@ -88,18 +88,18 @@ fn discovery(target: &Target) -> Result<()> {
 fn units(target: &Target) -> Result<()> {
     let output =
         tool("iscsi-ls").args(["-s", &format!("iscsi://bob%{SECRET}@{}", target.portals()[0])]).output()?;
-    says(&output, "Type:DIRECT_ACCESS")?;
+    expect_output(&output, "Type:DIRECT_ACCESS")?;
     // iscsi-ls computes the size from the last LBA, not from the block count.
-    says(&output, "Size:63M").or_else(|_| says(&output, "Size:64M"))
+    expect_output(&output, "Size:63M").or_else(|_| expect_output(&output, "Size:64M"))
 }
 
 fn inquiry(target: &Target) -> Result<()> {
     let url = target.url(0, OPEN_IQN, 1);
     let standard = tool("iscsi-inq").arg(&url).output()?;
-    says(&standard, "Peripheral Device Type:DIRECT_ACCESS")?;
+    expect_output(&standard, "Peripheral Device Type:DIRECT_ACCESS")?;
     let pages = tool("iscsi-inq").args(["-e", "1", "-c", "0", &url]).output()?;
     for page in ["SUPPORTED_VPD_PAGES", "UNIT_SERIAL_NUMBER", "DEVICE_IDENTIFICATION", "BLOCK_LIMITS"] {
-        says(&pages, page)?;
+        expect_output(&pages, page)?;
     }
     for page in ["128", "131", "176", "177"] {
         let output = tool("iscsi-inq").args(["-e", "1", "-c", page, &url]).output()?;
@@ -110,8 +110,8 @@ fn inquiry(target: &Target) -> Result<()> {
 
 fn capacity(target: &Target) -> Result<()> {
     let output = tool("iscsi-readcapacity16").arg(target.url(1, OPEN_IQN, 1)).output()?;
-    says(&output, &format!("Total size:{SIZE_BYTES}"))?;
-    says(&output, "LOGICAL BLOCK LENGTH IN BYTES:512")
+    expect_output(&output, &format!("Total size:{SIZE_BYTES}"))?;
+    expect_output(&output, "LOGICAL BLOCK LENGTH IN BYTES:512")
 }
 
 fn absent(target: &Target) -> Result<()> {
@@ -124,7 +124,7 @@ fn absent(target: &Target) -> Result<()> {
 
 fn expect(output: &Output, good: bool) -> Result<()> {
     if output.timed_out {
-        bail!("it never ended: {}", output.text());
+        bail!("timed out: {}", output.text());
     }
     ensure!(
         output.ok() == good,
@@ -133,7 +133,11 @@ fn expect(output: &Output, good: bool) -> Result<()> {
         if good { "0" } else { "a refusal" },
         output.text()
     );
-    ensure!(good || !output.stdout.contains("Total size"), "it was refused and let in:\n{}", output.text());
+    ensure!(
+        good || !output.stdout.contains("Total size"),
+        "the login was refused, but the capacity was read:\n{}",
+        output.text()
+    );
     Ok(())
 }
 

@@ -48,7 +48,7 @@ pub struct Node {
     programs: Programs,
     root: PathBuf,
     log: PathBuf,
-    place: DaemonEnv,
+    env: DaemonEnv,
     child: Option<ChildGuard>,
 }
 
@@ -63,8 +63,8 @@ impl Node {
         )
     }
 
-    /// Like `start`, but in the environment `place`.
-    pub fn start_in(programs: &Programs, dir: &Path, place: DaemonEnv) -> Result<Self> {
+    /// Like `start`, but in the environment `env`.
+    pub fn start_in(programs: &Programs, dir: &Path, env: DaemonEnv) -> Result<Self> {
         let root = dir.join("root");
         let iscsi = root.join("etc/iscsi");
         std::fs::create_dir_all(&iscsi).with_context(|| format!("cannot create {}", iscsi.display()))?;
@@ -73,7 +73,7 @@ impl Node {
             std::fs::write(&name, "InitiatorName=iqn.2026-11.org.plinth.interop:node\n")?;
         }
         let mut node =
-            Self { programs: programs.clone(), root, log: dir.join("plinthd.log"), place, child: None };
+            Self { programs: programs.clone(), root, log: dir.join("plinthd.log"), env, child: None };
         node.launch()?;
         Ok(node)
     }
@@ -90,7 +90,7 @@ impl Node {
 
     /// Returns the daemon's process ID.
     pub fn pid(&self) -> Result<u32> {
-        Ok(self.child.as_ref().context("plinthd does not run")?.pid())
+        Ok(self.child.as_ref().context("plinthd is not running")?.pid())
     }
 
     /// Builds a command that runs a Plinth tool, or any other program, with this daemon's root and network.
@@ -102,7 +102,7 @@ impl Node {
         let ours = self.programs.dir.join(name);
         let program = if ours.exists() { ours } else { PathBuf::from(name) };
         // Use nsenter instead of `ip netns exec`, as for the target.
-        let network = self.place.namespace.iter().map(|name| format!("--net=/run/netns/{name}"));
+        let network = self.env.namespace.iter().map(|name| format!("--net=/run/netns/{name}"));
         let entered = network.flat_map(|net| ["nsenter".to_owned(), net]);
         let mut words = entered.chain(around.iter().cloned()).map(OsString::from).chain([program.into()]);
         let first = words.next().unwrap_or_default();
@@ -118,11 +118,11 @@ impl Node {
 
     /// Starts the daemon and waits until it accepts connections.
     pub fn launch(&mut self) -> Result<()> {
-        let daemon = self.command_within(&self.place.around, "plinthd").arg("--foreground");
+        let daemon = self.command_within(&self.env.around, "plinthd").arg("--foreground");
         let mut child = daemon.background(&self.log)?;
         let socket = self.root.join("run/plinth/control");
-        let ready = until(COMMAND_TIMEOUT, "plinthd answers", || {
-            ensure!(child.runs(), "plinthd ended at once");
+        let ready = until(COMMAND_TIMEOUT, "plinthd accepts connections", || {
+            ensure!(child.runs(), "plinthd exited during startup");
             Ok(std::os::unix::net::UnixStream::connect(&socket).ok().map(drop))
         });
         ready.with_context(|| format!("cannot start plinthd; its log:\n{}", tail(&self.log, 20)))?;
@@ -137,7 +137,7 @@ impl Node {
 
     /// Kills the daemon with SIGKILL.
     pub fn kill(&mut self) -> Result<()> {
-        let mut child = self.child.take().context("plinthd does not run")?;
+        let mut child = self.child.take().context("plinthd is not running")?;
         child.0.kill()?;
         child.0.wait()?;
         Ok(())
@@ -145,16 +145,16 @@ impl Node {
 
     /// Sends SIGTERM and checks that the daemon exits in time with status 0.
     pub fn stop(&mut self) -> Result<()> {
-        let mut child = self.child.take().context("plinthd does not run")?;
+        let mut child = self.child.take().context("plinthd is not running")?;
         terminate(&child)?;
         let (status, killed) = child.wait(SHUTDOWN_TIMEOUT)?;
         ensure!(
             !killed,
-            "plinthd did not end within {} s of SIGTERM; its log:\n{}",
+            "plinthd did not exit within {} s of SIGTERM; its log:\n{}",
             SHUTDOWN_TIMEOUT.as_secs(),
             tail(&self.log, 20)
         );
-        ensure!(status.success(), "plinthd ended with {status}; its log:\n{}", tail(&self.log, 20));
+        ensure!(status.success(), "plinthd exited with {status}; its log:\n{}", tail(&self.log, 20));
         Ok(())
     }
 
@@ -170,7 +170,7 @@ impl Node {
         let output = self.command("iscsiadm").args(args).output()?;
         ensure!(
             !output.timed_out,
-            "iscsiadm {}: not done after {} s",
+            "iscsiadm {}: timed out after {} s",
             args.join(" "),
             COMMAND_TIMEOUT.as_secs()
         );
@@ -206,14 +206,14 @@ impl Node {
 
     /// Logs in using the node record, and returns the target's attached disks.
     pub fn login(&self, iqn: &str, portal: &str) -> Result<Vec<AttachedDisk>> {
-        let said = self.iscsiadm_ok(&["-m", "node", "-T", iqn, "-p", portal, "--login"])?;
-        ensure!(said.contains("successful."), "a login without the usual words:\n{said}");
+        let stdout = self.iscsiadm_ok(&["-m", "node", "-T", iqn, "-p", portal, "--login"])?;
+        ensure!(stdout.contains("successful."), "the login did not report success:\n{stdout}");
         Ok(self.attached()?.into_iter().filter(|a| a.iqn == iqn).collect())
     }
 
     /// Waits until the previous daemon's session is restored, and returns its disks.
     pub fn session_again(&self, iqn: &str) -> Result<Vec<AttachedDisk>> {
-        until(Duration::from_secs(30), "the session of the daemon before", || {
+        until(Duration::from_secs(30), "the previous daemon's session", || {
             let disks: Vec<AttachedDisk> = self.attached()?.into_iter().filter(|a| a.iqn == iqn).collect();
             Ok((!disks.is_empty()).then_some(disks))
         })
@@ -221,8 +221,8 @@ impl Node {
 
     /// Logs out.
     pub fn logout(&self, iqn: &str, portal: &str) -> Result<()> {
-        let said = self.iscsiadm_ok(&["-m", "node", "-T", iqn, "-p", portal, "--logout"])?;
-        ensure!(said.contains("successful."), "a logout without the usual words:\n{said}");
+        let stdout = self.iscsiadm_ok(&["-m", "node", "-T", iqn, "-p", portal, "--logout"])?;
+        ensure!(stdout.contains("successful."), "the logout did not report success:\n{stdout}");
         Ok(())
     }
 
@@ -248,7 +248,7 @@ impl Node {
             // Wait for the daemon to exit. Anything that it does not release is removed below.
             let ended = terminate(&child).and_then(|()| child.wait(SHUTDOWN_TIMEOUT));
             if !matches!(ended, Ok((_, false))) {
-                eprintln!("plinthd did not end when asked to; its log:\n{}", tail(&self.log, 20));
+                eprintln!("plinthd did not exit on SIGTERM; its log:\n{}", tail(&self.log, 20));
             }
         }
         // Once the process that holds its descriptors is gone, the kernel aborts a FUSE connection and all its pending requests.
@@ -291,8 +291,10 @@ impl Drop for Node {
 }
 
 pub(crate) fn terminate(child: &ChildGuard) -> Result<()> {
-    let pid =
-        i32::try_from(child.pid()).ok().and_then(rustix::process::Pid::from_raw).context("a process id")?;
+    let pid = i32::try_from(child.pid())
+        .ok()
+        .and_then(rustix::process::Pid::from_raw)
+        .context("invalid process ID")?;
     Ok(rustix::process::kill_process(pid, rustix::process::Signal::TERM)?)
 }
 

@@ -95,7 +95,7 @@ pub fn scatter(device: &Path, seed: u64, count: u32, blocks: u64) -> Result<()> 
             file.sync_data()?;
         }
     }
-    file.sync_all().with_context(|| format!("{} cannot be flushed", device.display()))
+    file.sync_all().with_context(|| format!("cannot flush {}", device.display()))
 }
 
 /// Checks that the first `mib` MiB of `device` are zero.
@@ -128,7 +128,7 @@ fn differs(wanted: &[u8], read: &[u8], number: u64) -> Result<()> {
     let at = wanted.iter().zip(read).position(|(w, r)| w != r).unwrap_or_default();
     let block = at / BLOCK_BYTES * BLOCK_BYTES;
     bail!(
-        "byte {} differs; its block of {BLOCK_BYTES} bytes begins with {:02x?}, and should with {:02x?}",
+        "byte {} differs; its block of {BLOCK_BYTES} bytes starts with {:02x?}, expected {:02x?}",
         number * CHUNK_BYTES as u64 + at as u64,
         &read[block..block + 16],
         &wanted[block..block + 16]
@@ -143,19 +143,19 @@ mod tests {
     fn written_pattern_verifies_and_misplaced_block_is_detected() {
         // Avoid /tmp, which may be a tmpfs without direct I/O.
         let program = std::env::current_exe().expect("the test program's path");
-        let dir = tempfile::tempdir_in(program.parent().expect("the build directory")).expect("a folder");
+        let dir = tempfile::tempdir_in(program.parent().expect("the build directory")).expect("a directory");
         let path = dir.path().join("disk");
         File::create(&path).and_then(|f| f.set_len(4 << 20)).expect("a file");
         zeroes(&path, 4).expect("zeroes");
         Pattern::new(1).write(&path, 3).expect("written");
-        Pattern::new(1).compare(&path, 3).expect("the same");
+        Pattern::new(1).compare(&path, 3).expect("the pattern matches");
         assert!(Pattern::new(2).compare(&path, 3).is_err());
         assert!(Pattern::new(1).compare(&path, 4).is_err());
         assert!(zeroes(&path, 1).is_err());
         let mut bytes = std::fs::read(&path).expect("read");
         bytes.copy_within(4096..8192, 12288);
         std::fs::write(&path, bytes).expect("written");
-        let error = Pattern::new(1).compare(&path, 3).expect_err("a block is in two places");
+        let error = Pattern::new(1).compare(&path, 3).expect_err("a block is duplicated");
         assert!(error.to_string().contains("byte 12296"), "{error}");
     }
 }

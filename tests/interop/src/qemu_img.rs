@@ -78,9 +78,12 @@ impl QemuImgFixture {
         good(&qemu_img(&["convert", "-n", "-f", "raw", "-O", "raw", &source, &unit])?)?;
         good(&qemu_img(&["compare", "-f", "raw", "-F", "raw", &source, &unit])?)?;
         good(&qemu_img(&["convert", "-f", "raw", "-O", "raw", &unit, &back])?)?;
-        ensure!(std::fs::read(&source)? == std::fs::read(&back)?, "what came back is not what was written");
+        ensure!(
+            std::fs::read(&source)? == std::fs::read(&back)?,
+            "the data read back differs from the data written"
+        );
         let file = std::fs::read(self.dir.join(format!("lun{number}.img")))?;
-        ensure!(std::fs::read(&source)? == file, "the file behind the unit is not what was written");
+        ensure!(std::fs::read(&source)? == file, "the LUN's backing file differs from the data written");
         Ok(())
     }
 
@@ -94,7 +97,12 @@ impl QemuImgFixture {
         let unit = self.unit(number);
         good(&qemu_img(&["convert", "-n", "-f", "raw", "-O", "raw", &source, &unit])?)?;
         let output = qemu_img(&["compare", "-f", "raw", "-F", "raw", &other.display().to_string(), &unit])?;
-        ensure!(output.code == Some(1), "compare ended with {:?}, not 1: {}", output.code, output.text());
+        ensure!(
+            output.code == Some(1),
+            "compare exited with {:?}, expected 1: {}",
+            output.code,
+            output.text()
+        );
         ensure!(output.stdout.contains("Content mismatch"), "{}", output.text());
         Ok(())
     }

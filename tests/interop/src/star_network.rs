@@ -57,7 +57,7 @@ impl StarNetwork {
         let hosts = hosts.map(|host| Ok((host, Namespace::new(&host.0.to_string())?)));
         let star = Self { switch: Namespace::new("switch")?, hosts: hosts.collect::<Result<_>>()? };
         star.switch.add_bridge("switch")?;
-        star.nft(SWITCH_RULES).context("the switch needs nftables of the kernel, with its bridge family")?;
+        star.nft(SWITCH_RULES).context("the switch needs a kernel with nftables and its bridge family")?;
         star.hosts.keys().try_for_each(|host| star.connect(*host))?;
         Ok(star)
     }

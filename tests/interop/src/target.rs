@@ -14,12 +14,12 @@ use testkit::wait::until;
 
 use crate::apt;
 
-/// Which implementation.
+/// A target implementation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Implementation {
     /// Debian's tgt.
     Stock,
-    /// This project's.
+    /// Plinth's target.
     Ours,
 }
 
@@ -47,7 +47,7 @@ impl Programs {
     /// Creates the programs of a Plinth binary as links in the directory `links`.
     pub fn of(binary: &Path, links: &Path) -> Result<Self> {
         std::fs::create_dir_all(links)?;
-        TestCommand::new(binary).arg("links").arg(links).success().context("plinth cannot make its links")?;
+        TestCommand::new(binary).arg("links").arg(links).success().context("cannot create plinth's links")?;
         Self::found(Implementation::Ours, links.to_owned())
     }
 
@@ -166,7 +166,7 @@ impl Target {
 
     /// Returns the daemon's process ID.
     pub fn pid(&self) -> Result<u32> {
-        Ok(self.child.as_ref().context("the daemon does not run")?.pid())
+        Ok(self.child.as_ref().context("the daemon is not running")?.pid())
     }
 
     /// The control port, as `-C` takes it.
@@ -197,7 +197,7 @@ impl Target {
         let mut child = self.environment(run).background(&self.log())?;
         let ready = until(Duration::from_secs(15), "the daemon answers tgtadm", || {
             if !child.runs() {
-                bail!("the daemon ended at once; its log:\n{}", tail(&self.log(), 20));
+                bail!("the daemon exited during startup; its log:\n{}", tail(&self.log(), 20));
             }
             let shown = self.admin_output(&["--mode", "system", "--op", "show"])?;
             Ok(shown.ok().then_some(()))
@@ -263,7 +263,7 @@ impl Target {
 
     /// Kills the daemon with SIGKILL.
     pub fn kill(&mut self) -> Result<()> {
-        let mut child = self.child.take().context("the daemon does not run")?;
+        let mut child = self.child.take().context("the daemon is not running")?;
         child.0.kill()?;
         child.0.wait()?;
         Ok(())

@@ -1,4 +1,4 @@
-# Unpacks the packages $bare and what they need into $root, and tells its dpkg of them. Those of $others are laid beside.
+# Unpacks the packages in $bare and their dependencies into $root, and registers them with its dpkg. Those in $others are only downloaded.
 rm -rf "$root"
 mkdir -p "$root"; cd "$root"
 mkdir -p debs/partial var/cache/apt/archives var/lib/dpkg/info usr/local/sbin proc dev run root tmp

@@ -1,4 +1,4 @@
-# The first process: gives the disk's Debian the kernel's modules, a network and the job, and becomes its systemd.
+# The init process. Adds the kernel modules, a network and the job to the Debian on the disk, then executes its systemd.
 /bin/busybox --install -s /bin
 export PATH=/sbin:/bin HOME=/tmp
 mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t devtmpfs dev /dev
@@ -30,7 +30,7 @@ RemainAfterExit=yes
 ExecStart=/bin/sh -ec 'modprobe virtio_net; ip address add 10.0.2.15/24 dev eth0; ip link set eth0 up'
 ExecStop=/bin/ip link set eth0 down
 END
-  # The last thing before the power goes.
+  # This runs last before the power-off.
   printf '#!/bin/sh\nsync; echo "peer-status: 0" >/dev/ttyS0\n' >/mnt/usr/lib/systemd/system-shutdown/job
   chmod +x /mnt/usr/lib/systemd/system-shutdown/job
   mkdir -p $units/graphical.target.wants

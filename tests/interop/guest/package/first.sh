@@ -1,22 +1,22 @@
-# In a Debian with systemd: what a person does with the package, until the machine is switched off with everything running.
+# Runs in a Debian with systemd. Uses the package as an administrator would, then shuts down with everything running.
 dpkg -i first.deb
 ours plinth plinthd tgtadm tgt-admin iscsiadm cman_tool pcs crm crm_mon clusvcadm clustat
-! systemctl -q is-active plinthd plinth-tgtd || fail "a daemon runs that nobody asked for"
+! systemctl -q is-active plinthd plinth-tgtd || fail "the installation started a daemon"
 bash -c '. /usr/share/bash-completion/bash_completion; _completion_loader tgtadm; complete -p tgtadm' | grep -q _plinth || fail "no completions"
 mark installed
 
-# The target alone keeps its configuration.
+# The standalone target keeps its configuration.
 systemctl start plinth-tgtd
 truncate -s 16M /var/lib/plinth/mine.img
 tgtadm --lld iscsi --mode target --op new --tid 7 -T "$own_iqn"
 tgtadm --lld iscsi --mode logicalunit --op new --tid 7 --lun 1 -b /var/lib/plinth/mine.img
 tgtadm --lld iscsi --mode target --op bind --tid 7 -I ALL
 systemctl restart plinth-tgtd
-says 0 "$own_iqn" tgtadm --lld iscsi --mode target --op show
+expect_output 0 "$own_iqn" tgtadm --lld iscsi --mode target --op show
 systemctl stop plinth-tgtd
-mark "the target alone"
+mark "standalone target"
 
-# A machine in no cluster: a disk of the host's target, a replica of a volume, and a target that the host writes to.
+# A node without a cluster: a disk of the host's target, a replica of a volume, and a target that the host writes to.
 mkdir -p /etc/iscsi /srv/{disk,mirror,db,home}; iscsi-iname -g >/etc/iscsi/initiatorname.iscsi
 sed -i 's/^PLINTHD_OPTIONS=.*/PLINTHD_OPTIONS="--web 127.0.0.1:8443"/' /etc/default/plinth
 echo "a long secret" | plinth web passwd admin --stdin
@@ -30,22 +30,22 @@ vgcreate own /dev/vdc; lvcreate -y -L 32M -n r0 own; lvcreate -y -L 4M -n spare 
 cp drbd.conf /etc/; drbdadm -- --force create-md r0; drbdadm up r0; drbdadm primary --force r0
 mirror=$(plinth attach /dev/drbd0)
 mkfs.ext4 -q -L mirror "$mirror"; mount "$mirror" /srv/mirror
-comes mirrored
+wait_for mirrored
 mark "log in"; await "logged in"
 load /srv/disk /srv/mirror
 before=$(pid plinthd)
-says 0 "plinthd is restarted" dpkg -i second.deb
+expect_output 0 "Restarted plinthd" dpkg -i second.deb
 unload
-[ "$(pid plinthd)" != "$before" ] || fail "the old daemon still runs"
-says 0 "-2" dpkg-query -W plinth
-says 0 200 page
-comes mirrored
+[ "$(pid plinthd)" != "$before" ] || fail "the old daemon is still running"
+expect_output 0 "-2" dpkg-query -W plinth
+expect_output 0 200 page
+wait_for mirrored
 intact /srv/disk /srv/mirror
 mark upgraded; await "logged out"
 
-# Whoever has a disk mounted keeps the package.
-says 1 "unmount them first" dpkg -r plinth
-systemctl -q is-active plinthd || fail "the daemon does not run any more"
+# The package cannot be removed while one of its disks is mounted.
+expect_output 1 "unmount them first" dpkg -r plinth
+systemctl -q is-active plinthd || fail "the daemon is no longer running"
 intact /srv/disk
 umount /srv/disk /srv/mirror
 mark "not removed"
@@ -53,30 +53,30 @@ mark "not removed"
 # This kernel's FUSE does not hold requests for the next daemon.
 truncate -s 1M /root/file.img
 exec 5<"$(plinth attach --backend fuse /root/file.img)"
-says 28 "the FUSE of this kernel" plinth restart
+expect_output 28 "this kernel's FUSE" plinth restart
 exec 5<&-
 plinth detach /root/file.img
 
-# A cluster of one, whose service is an address and a unit of systemd.
+# A single-node cluster, whose service is an address and a systemd unit.
 printf '[Service]\nExecStart=/bin/sleep infinity\n' >/etc/systemd/system/web.service
 systemctl daemon-reload
 plinth cluster init one 10.0.2.15
 systemctl restart plinthd
-comes 'clustat -Q'
+wait_for 'clustat -Q'
 pcs resource create www ocf:plinth:IPaddr2 ip=10.0.2.80 --group site
 pcs resource create web systemd:web op monitor interval=5s --group site
-comes served
+wait_for served
 before=$(pid web); kill -9 "$before"
-comes 'served && [ "$(pid web)" != "$before" ] && crm_mon -1 | grep -q "web.*Started"'
-says 28 'would lose the lock "job"' plinth lock job -- plinth restart
+wait_for 'served && [ "$(pid web)" != "$before" ] && crm_mon -1 | grep -q "web.*Started"'
+expect_output 28 'would lose the lock "job"' plinth lock job -- plinth restart
 before=$(pid web)
-says 0 "plinthd is restarted" dpkg -i second.deb
-comes 'crm_mon -1 | grep -q "web.*Started"'
-served && [ "$(pid web)" = "$before" ] || fail "the upgrade has touched the service"
-mark "a service stays"
+expect_output 0 "Restarted plinthd" dpkg -i second.deb
+wait_for 'crm_mon -1 | grep -q "web.*Started"'
+served && [ "$(pid web)" = "$before" ] || fail "the upgrade interrupted the service"
+mark "service preserved"
 
-# The whole stack, as /etc/fstab says.
-comes "[ -b $(lun 3) ]"
+# The whole stack, mounted from /etc/fstab.
+wait_for "[ -b $(lun 3) ]"
 lvmconf --enable-cluster
 vgcreate -cy data "$(lun 2)"; lvcreate -y -L 160M -n home data
 mkfs.gfs2 -O -t one:home -j 1 -J 8 /dev/data/home
@@ -91,25 +91,25 @@ systemctl enable plinth-volumes plinth-drbd plinth-drbd-disk@dev-own-r0
 systemctl start srv-{home,db,mirror}.mount
 load /srv/home /srv/db /srv/mirror
 before=$(pid plinthd)
-says 0 "the GFS2 at /srv/home would end with it" dpkg -i second.deb
-[[ $said == *"is mounted at /srv/db"*"the old one runs on"* ]] || fail "$said"
-says 1 "unmount it first" dpkg -r plinth
+expect_output 0 "the GFS2 file system at /srv/home would stop with the daemon" dpkg -i second.deb
+[[ $output == *"is mounted at /srv/db"*"the old one is still running"* ]] || fail "$output"
+expect_output 1 "unmount it first" dpkg -r plinth
 unload
 systemctl stop srv-home.mount
-says 1 "is mounted at /srv/db" dpkg -r plinth
-# The old daemon still does all, though its file is gone.
+expect_output 1 "is mounted at /srv/db" dpkg -r plinth
+# The old daemon still works, although its executable was deleted.
 systemctl start srv-home.mount
-[ "$(pid plinthd)" = "$before" ] || fail "the daemon was restarted under its mounts"
-[[ $(plinth status || true) == *"Its program was replaced"* ]] || fail "the status does not tell of the new program"
+[ "$(pid plinthd)" = "$before" ] || fail "the daemon was restarted while its file systems were mounted"
+[[ $(plinth status || true) == *"The executable was replaced"* ]] || fail "the status does not report the replaced executable"
 intact /srv/home /srv/db /srv/mirror
 systemctl stop srv-{home,db,mirror}.mount
 plinth restart
 systemctl start srv-{home,db,mirror}.mount
-[[ $(plinth status || true) != *"Its program was replaced"* ]] || fail "the old program still runs"
-mark "mounts stay"
+[[ $(plinth status || true) != *"The executable was replaced"* ]] || fail "the old executable is still running"
+mark "mounts preserved"
 
-# Nothing of this is synced, and one of the mounts is not known to need the network.
-comes mirrored
+# These writes are not synced, and systemd does not know that one of the mounts needs the network.
+wait_for mirrored
 mount "$(lun 1)" /srv/disk
 for dir in disk db mirror home; do echo "the last words" >/srv/$dir/last; done
 mark "switched off"

@@ -1,14 +1,14 @@
-# What both starts of the guest use.
-why() { plinth status || true; journalctl -b -u 'plinth*' -u 'srv-*' -n 60 --no-pager -o short-monotonic; }
-fail() { echo "$*"; why 2>&1 | tail -n 90; echo "peer-failed: $*"; exit 1; }
+# Helpers for both boots of the guest.
+diagnostics() { plinth status || true; journalctl -b -u 'plinth*' -u 'srv-*' -n 60 --no-pager -o short-monotonic; }
+fail() { echo "$*"; diagnostics 2>&1 | tail -n 90; echo "peer-failed: $*"; exit 1; }
 trap 'fail "line $LINENO: $BASH_COMMAND: status $?"' ERR
-comes() { for _ in $(seq 180); do eval "$1" && return; sleep 1; done; fail "not so: $1"; }
+wait_for() { for _ in $(seq 180); do eval "$1" && return; sleep 1; done; fail "timed out waiting for: $1"; }
 pid() { systemctl show -P MainPID "$1"; }
 lun() { echo "/dev/disk/by-path/ip-$portal-iscsi-$iqn-lun-$1"; }
 mirrored() { [ "$(drbdadm cstate r0) $(drbdadm dstate r0)" = "Connected UpToDate/UpToDate" ]; }
 served() { systemctl -q is-active web && ip -o address | grep -q ' 10.0.2.80/'; }
 
-# Writes to each of these folders until `unload`. What is noted was synced before.
+# Writes to each of these directories until `unload`. Each file is synced before its checksum is recorded.
 load() {
   local dir
   rm -f /tmp/enough; writers=
@@ -23,13 +23,13 @@ load() {
       done
     ) &
     writers="$writers $!"
-    comes "grep -qs '  $dir/' /root/sums"
+    wait_for "grep -qs '  $dir/' /root/sums"
   done
 }
 unload() {
   local writer
   touch /tmp/enough
-  for writer in $writers; do comes "! kill -0 $writer 2>/dev/null"; wait "$writer" || fail "a writer has failed"; done
+  for writer in $writers; do wait_for "! kill -0 $writer 2>/dev/null"; wait "$writer" || fail "a writer has failed"; done
 }
 intact() {
   local dir

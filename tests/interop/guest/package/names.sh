@@ -1,7 +1,7 @@
-# In a chroot: beside, before and after the packages of $others. With `whole`, apt installs them with all that they need; else
-# they are only unpacked.
+# Runs in a chroot. Installs Plinth before and after the packages in $others. If `whole` is true, apt installs them with their
+# dependencies. Otherwise they are only unpacked.
 stock=/var/cache/apt/archives
-# Its tools need it.
+# Pacemaker's tools depend on this package.
 [ "$whole" != true ] || others="$others pacemaker"
 present() { dpkg-query -W -f '${Package} ${db:Status-Status}\n' | awk -v all=" $others " 'index(all, " " $1 " ") && $2 ~ /^(installed|unpacked)$/ { print $1 }'; }
 add() {
@@ -13,7 +13,7 @@ add() {
   fi
 }
 drop() { dpkg --force-depends --purge "$@"; }
-# Paths as they are on a merged /usr, each with what a link leads to.
+# Lists the paths as on a merged /usr, with the target of each link.
 entries() { dpkg-deb --contents "$1" | awk '$1 !~ /^d/ { sub(/^\.(\/usr)?\/s?bin\//, $6 ~ /sbin\// ? "./usr/sbin/" : "./usr/bin/", $6)
   sub(/^\.\/lib\//, "./usr/lib/", $6); print substr($6, 2), $1 ~ /^l/ ? $8 : "" }'; }
 entries first.deb | cut -d' ' -f1 | sort >/tmp/plinth
@@ -22,7 +22,7 @@ for name in $others; do
   none "$(cut -d' ' -f1 "/tmp/$name.entries" | sort | comm -12 - /tmp/plinth)"
 done
 
-# These packages are there: their programs and pages are as they brought them, and all other names are ours.
+# Checks that the programs and man pages of these packages are unchanged, and that all other names are Plinth's.
 judge() {
   local name path to tool; local -A taken=()
   for name; do
@@ -36,20 +36,20 @@ judge() {
   for tool in /usr/lib/plinth/*; do
     name=${tool##*/}
     if [ -n "${taken[$name]:-}" ]; then
-      ! [ "/usr/sbin/$name" -ef /usr/bin/plinth ] && [ ! -L "/etc/alternatives/$name" ] || fail "$name is still ours"
+      ! [ "/usr/sbin/$name" -ef /usr/bin/plinth ] && [ ! -L "/etc/alternatives/$name" ] || fail "$name is still Plinth's"
     elif [ "$name" = mount.gfs2 ] && [ -n "${taken[mkfs.gfs2]:-}" ]; then
       [ ! -L /usr/sbin/mount.gfs2 ] || fail "the type gfs2 is not the kernel's"
     else
-      [ "/usr/sbin/$name" -ef /usr/bin/plinth ] && [ -e "/usr/share/man/man8/$name.8.gz" ] || fail "$name, or its page, is not ours"
+      [ "/usr/sbin/$name" -ef /usr/bin/plinth ] && [ -e "/usr/share/man/man8/$name.8.gz" ] || fail "$name or its man page is not Plinth's"
     fi
   done
 }
 
-says 0 "runs nothing yet" dpkg -i first.deb
+expect_output 0 "nothing is running yet" dpkg -i first.deb
 judge
 none "$(dpkg --verify plinth)"
-says 0 "plinth " plinth --version
-says 0 "--web" plinthd --help
+expect_output 0 "plinth " plinth --version
+expect_output 0 "--web" plinthd --help
 for file in doc/plinth/{start/install.md,concepts/node-daemon.md,examples/{targets.conf,Containerfile,plinth.json}} man/man8/plinth{,d,-names,-restart,-web}.8.gz; do
   [ -s "/usr/share/$file" ] || fail "no /usr/share/$file"
 done
@@ -60,17 +60,17 @@ judge $others
 theirs lvs drbdadm mkfs.gfs2 ipvsadm crm_mon pcs crm tgtadm iscsiadm
 if [ "$whole" = true ]; then
   none "$(dpkg --verify $others | grep -v ' c /' || true)$(dpkg --audit)"
-  says 0 "LVM version" lvm version
-  says 0 Pacemaker crm_mon --version
+  expect_output 0 "LVM version" lvm version
+  expect_output 0 Pacemaker crm_mon --version
 fi
 mark "before the others"
 
-says 2 "there are tgt" plinth-names prefer lvm
+expect_output 2 "the groups are tgt" plinth-names prefer lvm
 echo mine >/usr/local/sbin/pvck
-says 0 "/usr/local/sbin/pvck is somebody else's" plinth-names prefer lvm2 gfs2-utils
+expect_output 0 "/usr/local/sbin/pvck does not belong to Plinth" plinth-names prefer lvm2 gfs2-utils
 ours lvs vgcreate mkfs.gfs2 mount.gfs2
 theirs /usr/sbin/lvs /sbin/lvm tgtadm
-says 0 '{"name": "lvs", "group": "lvm2", "whose": "plinth", "file": "/usr/local/sbin/lvs"}' plinth-names list --json
+expect_output 0 '{"name": "lvs", "group": "lvm2", "whose": "plinth", "file": "/usr/local/sbin/lvs"}' plinth-names list --json
 dpkg -i second.deb
 add lvm2
 ours lvs mount.gfs2
@@ -95,17 +95,17 @@ for name in $others; do drop "$name"; judge $(present); done
 judge
 mark "the names are back"
 
-# The fstab of a boot.
+# The fstab generator.
 printf '%s\n' '# gfs2' '/dev/data/home /srv/my\040home gfs2 noatime 0 0' '/dev/drbd0 /old fuse.gfs2 ro 0 0' '/dev/sda /x ext4 defaults' >/etc/fstab
 if [ "$whole" = true ]; then
   mkdir /tmp/units; /usr/lib/systemd/system-generators/plinth-fstab-generator /tmp/units
-  says 0 "Requires=plinth-device@dev-data-home.service" cat '/tmp/units/srv-my\x20home.mount.d/plinth.conf'
-  says 0 "--read-only" cat /tmp/units/plinth-device@dev-drbd0.service.d/read-only.conf
+  expect_output 0 "Requires=plinth-device@dev-data-home.service" cat '/tmp/units/srv-my\x20home.mount.d/plinth.conf'
+  expect_output 0 "--read-only" cat /tmp/units/plinth-device@dev-drbd0.service.d/read-only.conf
   [ "$(ls /tmp/units | wc -l)" = 3 ] || fail "$(ls /tmp/units)"
   none "$(systemd-analyze verify --man=no /usr/lib/systemd/system/plinth*.service 2>&1 | grep plinth || true)"
 fi
 
-# It goes in the very run of dpkg that brings others, before it has heard of them.
+# Plinth is purged after other packages are unpacked, but before its trigger has run for them.
 dpkg --force-depends --no-triggers --unpack $stock/{lvm2,gfs2-utils}_*.deb
 echo "a long secret" | plinth web passwd admin --stdin
 state=/var/lib/plinth
@@ -114,9 +114,9 @@ made="$state/cluster/state $state/web/certificate $state/tgtd.0.json"
 stays="$state/kept/1/data $state/reservations/unit $state/instance-id $state/gate.0.json $state/witness/pair $state/mine.img /etc/plinth/web.crt /etc/cluster/key /etc/mine.conf"
 touch $made $stays
 ln -s /etc/mine.conf /etc/plinth/lvs/
-says 0 "$state/kept" dpkg --purge plinth
+expect_output 0 "$state/kept" dpkg --purge plinth
 judge lvm2 gfs2-utils
 [ "$(find $state /etc/plinth /etc/cluster /etc/mine.conf ! -type d | sort)" = "$(printf '%s\n' $stays | sort)" ] || fail "$(find $state /etc/plinth)"
 no_trace
-! grep -q ^plinth: /etc/group || fail "the group is still there"
+! grep -q ^plinth: /etc/group || fail "the group still exists"
 mark purged

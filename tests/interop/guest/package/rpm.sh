@@ -1,20 +1,20 @@
-# In a chroot: the RPM. No RPM of a distribution is here, so that what it requires is read, and not looked for.
+# Tests the RPM in a chroot. No distribution RPMs are installed, so its dependencies are inspected but not resolved.
 rpm() { command rpm --dbpath /var/lib/rpm "$@"; }
 files() { sort | grep -v '/$'; }
 [ "$(rpm -qp --qf '[%{FILEMODES:perms} %{FILENAMES}\n]' first.rpm | awk '$1 !~ /^d/ { print $1, $2 }' | sort)" = \
   "$(dpkg-deb --contents first.deb | awk '$1 !~ /^d/ { print $1, substr($6, 2) }' | sort)" ] || fail "the packages have different files"
 libc=$(rpm -qp --requires first.rpm | sed -n 's/^libc.so.6(GLIBC_\(.*\))(64bit)/\1/p' | sort -V | tail -n 1)
-says 0 "libc6 (>= $libc)" dpkg-deb --field first.deb Depends
-says 1 "GLIBC_$libc" rpm -i first.rpm
-says 0 /etc/default/plinth rpm -qp --configfiles first.rpm
+expect_output 0 "libc6 (>= $libc)" dpkg-deb --field first.deb Depends
+expect_output 1 "GLIBC_$libc" rpm -i first.rpm
+expect_output 0 /etc/default/plinth rpm -qp --configfiles first.rpm
 
-says 0 "runs nothing yet" rpm -i --nodeps first.rpm
+expect_output 0 "nothing is running yet" rpm -i --nodeps first.rpm
 ours plinthd tgtadm lvs mount.gfs2
 grep -q ^plinth: /etc/group || fail "no group"
 none "$(rpm -V --nodeps plinth)"
 mark installed
 
-# It stands for scsi-target-utils and lvm2: a program, and a link.
+# This package simulates scsi-target-utils and lvm2, with a program and a link.
 cat >/tmp/other.spec <<'END'
 %global __os_install_post %{nil}
 Name: other
@@ -45,13 +45,13 @@ ours tgtd vgs
 none "$(rpm -V other)"
 rpm -e other
 ours tgtadm lvs
-mark "upgraded, beside another one"
+mark "upgraded alongside another package"
 
 rpm -i $other
 mkdir -p /var/lib/plinth/kept/1
 rpm -e plinth
 none "$(rpm -V other)"
-[ -d /var/lib/plinth/kept/1 ] || fail "data are gone"
+[ -d /var/lib/plinth/kept/1 ] || fail "the data was deleted"
 rm /etc/default/plinth.rpmsave
 no_trace
 mark erased

@@ -18,25 +18,29 @@ const LOADS: [(&str, u64, u64, bool); 5] = [
 const MEASURE_SECONDS: f64 = 1.5;
 
 /// Returns the requests per second for each load.
-fn rates(store: &dyn RemoteStore, place: &str) -> Result<Vec<f64>> {
+fn rates(store: &dyn RemoteStore, location: &str) -> Result<Vec<f64>> {
     let rate = |&(_, bytes, depth, writes): &(&str, u64, u64, bool), count: u64| {
         let numbers = [("-c", count), ("-d", depth), ("-s", bytes)].map(|(option, n)| format!("{option}{n}"));
         // Disable QEMU's cache, which would otherwise enable librbd's cache.
         let run = store.network().run("qemu-img").args(["bench", "-f", "raw", "-t", "none"]).args(numbers);
-        let said = run.args(["-w", "--pattern=90"].iter().filter(|_| writes)).arg(place).success()?.stdout;
+        let stdout =
+            run.args(["-w", "--pattern=90"].iter().filter(|_| writes)).arg(location).success()?.stdout;
         let seconds =
-            said.split("completed in ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<f64>().ok());
-        anyhow::Ok(count as f64 / seconds.with_context(|| format!("no time in: {said}"))?.max(0.001))
+            stdout.split("completed in ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<f64>().ok());
+        anyhow::Ok(
+            count as f64
+                / seconds.with_context(|| format!("no duration in the output: {stdout}"))?.max(0.001),
+        )
     };
     LOADS.iter().map(|load| rate(load, (rate(load, 128)? * MEASURE_SECONDS) as u64 + 1)).collect()
 }
 
 pub fn run(store: &mut dyn RemoteStore, programs: &Programs) -> Result<()> {
-    let (name, place) = (store.network().name, store.make("lun")?);
-    let direct = rates(store, &place)?;
+    let (name, location) = (store.network().name, store.make("lun")?);
+    let direct = rates(store, &location)?;
     let _node = node_with_lun(store, programs, "lun")?;
     let ours = rates(store, &format!("iscsi://127.0.0.1/{IQN}/1"))?;
-    println!("| {name}, requests a second | qemu, directly | qemu, through a LUN |\n|---|---|---|");
+    println!("| {name}, IOPS | QEMU, direct | QEMU, through a LUN |\n|---|---|---|");
     for (((load, ..), direct), ours) in LOADS.iter().zip(direct).zip(ours) {
         println!("| {load} | {direct:.0} | {ours:.0} |");
     }

@@ -77,7 +77,7 @@ impl Ceph {
             };
             Ok(["ceph-osd", "ceph-mon", "rbd", "ceph"]
                 .into_iter()
-                .all(|name| works(name).is_ok_and(|said| said.ok())))
+                .all(|name| works(name).is_ok_and(|result| result.ok())))
         })?;
         let dir = network.dir.clone();
         let (conf, keyring) = (format!("{}/ceph.conf", dir.display()), format!("{}/keyring", dir.display()));
@@ -91,10 +91,10 @@ impl Ceph {
             ("client.san", "profile rbd", "profile rbd"),
         ];
         for (name, monitors, osds) in keys {
-            let rights = ["--cap", "mon", monitors, "--cap", "osd", osds];
-            ceph.tool("ceph-authtool")?.args([&keyring, "-g", "-n", name]).args(rights).success()?;
+            let capabilities = ["--cap", "mon", monitors, "--cap", "osd", osds];
+            ceph.tool("ceph-authtool")?.args([&keyring, "-g", "-n", name]).args(capabilities).success()?;
         }
-        ["mon", "osd"].iter().try_for_each(|folder| std::fs::create_dir(dir.join(folder)))?;
+        ["mon", "osd"].iter().try_for_each(|subdirectory| std::fs::create_dir(dir.join(subdirectory)))?;
         ceph.tool("ceph-mon")?.args(["-i", "a", "--mkfs", "--keyring", &keyring]).success()?;
         ceph.monitor = Some(ceph.tool("ceph-mon")?.args(["-i", "a", "-d"]).background(&dir.join("mon.log"))?);
         ceph.tool("ceph-osd")?.args(["-i", "0", "--mkfs", "--osd-uuid", OSD, "--no-mon-config"]).success()?;

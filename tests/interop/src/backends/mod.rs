@@ -33,7 +33,8 @@ const NEEDS: &[RequiredPackage<'_>] = &[
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// Instead of the cases, measure a LUN beside qemu's own way to the same store (PLINTH_BINARY names an optimised build)
+    /// Instead of running the cases, benchmark a LUN against QEMU's direct access to the same store (set PLINTH_BINARY to an
+    /// optimised build)
     #[arg(long)]
     pub measure: bool,
 }
@@ -75,18 +76,18 @@ fn with_ceph(test: impl FnOnce(&mut Ceph, &Programs) -> Result<()>) -> Result<()
 fn stacked(store: &mut dyn RemoteStore, programs: &Programs) -> Result<()> {
     type Step = fn(&mut StackFixture<'_>) -> Result<()>;
     let all: [(&str, Step); 6] = [
-        ("the store has what a LUN, a replica, a volume and an attachment write, and the reverse", |s| {
+        ("data passes both ways between the store and a LUN, a replica, a volume and an attachment", |s| {
             s.both_ways()
         }),
-        ("devices, status and explain show them", |s| s.shown()),
-        ("the server is killed and started under load", |s| s.killed_under_load()),
-        ("a flush after the server's end covers what was written before it", |s| s.unflushed()),
-        ("the daemon ends and starts without the server, and all comes back with that", |s| s.restarted()),
-        ("pvmove, and taking all away", |s| s.taken_away()),
+        ("devices, status and explain show the remote disks", |s| s.shown()),
+        ("the server is killed and restarted under load", |s| s.killed_under_load()),
+        ("a flush after a server crash persists earlier writes", |s| s.unflushed()),
+        ("the daemon restarts while the server is down, and all devices recover", |s| s.restarted()),
+        ("pvmove and teardown", |s| s.taken_away()),
     ];
     let name = store.network().name;
     let mut stack =
-        StackFixture::build(store, programs).with_context(|| format!("{name}: building on it"))?;
+        StackFixture::build(store, programs).with_context(|| format!("{name}: cannot build the stack"))?;
     // An OSD has no cache to lose.
     for (what, run) in all.into_iter().filter(|(what, _)| name == "nbd" || !what.starts_with("a flush")) {
         step(what, || run(&mut stack).with_context(|| stack.logs()))?;
@@ -95,6 +96,6 @@ fn stacked(store: &mut dyn RemoteStore, programs: &Programs) -> Result<()> {
 }
 
 fn put(path: &Path, text: &str) -> Result<()> {
-    std::fs::create_dir_all(path.parent().context("a folder")?)?;
+    std::fs::create_dir_all(path.parent().context("the path has no parent directory")?)?;
     std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }

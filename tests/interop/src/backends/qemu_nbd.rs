@@ -59,11 +59,11 @@ impl QemuNbd {
     pub fn refusals(&mut self, programs: &Programs) -> Result<()> {
         let name = self.make("odd")?;
         let node = Node::start(programs, &self.network.dir.join("odd"), Some(self.network.namespace.name()))?;
-        let wrong =
+        let invalid =
             [(name.replace("odd", "even"), "no export `even`"), ("nbd://127.0.0.1:9/a".into(), "refused")];
-        for (name, words) in wrong {
-            let said = node.plinth(&["remote", "add", &name])?.output()?;
-            ensure!(said.code == Some(1) && said.stderr.contains(words), "{name}: {}", said.text());
+        for (name, expected) in invalid {
+            let result = node.plinth(&["remote", "add", &name])?.output()?;
+            ensure!(result.code == Some(1) && result.stderr.contains(expected), "{name}: {}", result.text());
         }
         self.serve("odd", &["--read-only"])?;
         node.plinth(&["remote", "add", &name])?.success()?;
@@ -72,9 +72,9 @@ impl QemuNbd {
         self.kill();
         TestCommand::new("qemu-img").args(["resize", &self.file("odd", "qcow2"), "+1M"]).success()?;
         self.serve("odd", &["--read-only"])?;
-        until(WAIT_TIMEOUT, "another size is refused", || {
-            let said = node.plinth(&["explain", &name])?.success()?.stdout;
-            Ok(said.contains(&format!("bytes now, and had {}", DISK_MIB << 20)).then_some(()))
+        until(WAIT_TIMEOUT, "a changed size is rejected", || {
+            let result = node.plinth(&["explain", &name])?.success()?.stdout;
+            Ok(result.contains(&format!("size changed from {} to", DISK_MIB << 20)).then_some(()))
         })?;
         self.servers.remove("odd");
         Ok(())

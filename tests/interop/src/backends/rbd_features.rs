@@ -28,11 +28,11 @@ pub fn run(ceph: &Ceph, programs: &Programs) -> Result<()> {
         RbdFixture { ceph, programs, target: Target::start(programs, &network.dir.join("tgtd"), options)? };
     rig.target.add_target(1, IQN)?;
     ceph.create("one")?;
-    step("tgtd has bstype rbd and its bsopts, in a dump and after a kill", || rig.plain())?;
-    step("a snapshot is read-only, and what is discarded is given back", || rig.snapshot())?;
-    step("another size is noticed", || rig.resized())?;
-    step("what is wrong is said", || rig.refusals())?;
-    step("a client on the blocklist is refused until its LUN is opened anew", || rig.blocklisted())?;
+    step("bstype rbd and bsopts appear in a dump and survive a kill", || rig.plain())?;
+    step("a snapshot is read-only, and discarded blocks are released", || rig.snapshot())?;
+    step("a resize is detected", || rig.resized())?;
+    step("errors are reported", || rig.refusals())?;
+    step("a blocklisted client is refused until its LUN is reopened", || rig.blocklisted())?;
     Ok(())
 }
 
@@ -82,8 +82,8 @@ impl RbdFixture<'_> {
         self.io(1, &["-d", "unmap", "-c", "write -P 8 0 1M", "-c", "discard 4M 4M", "-c", "read -P 0 4M 4M"])
             .success()?;
         self.io(2, &["-r", "-c", "read -P 7 0 1M", "-c", "read -P 7 4M 4M"]).success()?;
-        let said = self.io(2, &["-c", "write 0 4k"]).output()?;
-        ensure!(!said.ok() && said.text().contains("write protected"), "{}", said.text());
+        let result = self.io(2, &["-c", "write 0 4k"]).output()?;
+        ensure!(!result.ok() && result.text().contains("write protected"), "{}", result.text());
         good(&self.unit("2", &["-o", "delete"])?)
     }
 
@@ -96,17 +96,17 @@ impl RbdFixture<'_> {
     fn refusals(&self) -> Result<()> {
         self.ceph.create("cached")?;
         self.rbd("config image set cached rbd_cache true")?;
-        let wrong = [
+        let invalid = [
             ("disks/none", "", "image none: No such file"),
             ("none/one", "", "pool none: No such file"),
             ("disks/one", ";id=nobody", "client.nobody"),
             ("disks/one", ";conf=/nowhere", "/nowhere: No such file"),
-            ("disks/one", ";colour=red", "`colour` is no option"),
-            ("disks/cached", "", "has rbd_cache set"),
+            ("disks/one", ";colour=red", "unknown option `colour`"),
+            ("disks/cached", "", "rbd_cache is set on the image or its pool"),
         ];
-        for (image, more, words) in wrong {
-            let said = self.new_lun("3", image, more)?;
-            ensure!(!said.ok() && said.text().contains(words), "{image}{more}: {}", said.text());
+        for (image, more, words) in invalid {
+            let result = self.new_lun("3", image, more)?;
+            ensure!(!result.ok() && result.text().contains(words), "{image}{more}: {}", result.text());
         }
         Ok(())
     }
@@ -114,20 +114,20 @@ impl RbdFixture<'_> {
     fn blocklisted(&self) -> Result<()> {
         let locks: serde_json::Value = serde_json::from_str(&self.rbd("lock ls one --format json")?)?;
         let address =
-            locks[0]["address"].as_str().with_context(|| format!("nobody has the lock: {locks}"))?;
+            locks[0]["address"].as_str().with_context(|| format!("the image is not locked: {locks}"))?;
         self.ceph.tool("ceph")?.args(["osd", "blocklist", "add", address]).success()?;
         let write = || self.io(1, &["-c", "write -P 5 0 4k"]).output();
         until(WAIT_TIMEOUT, "writes are refused", || {
-            Ok(Some(write()?).filter(|said| !said.ok() && !said.timed_out))
+            Ok(Some(write()?).filter(|result| !result.ok() && !result.timed_out))
         })?;
-        ensure!(!write()?.ok(), "it came back by itself");
+        ensure!(!write()?.ok(), "the blocklisted client recovered without a reopen");
         good(&self.unit("1", &["-o", "update", "--params", "online=0"])?)?;
         good(&self.unit("1", &["-o", "update", "--params", "online=1"])?)?;
         good(&write()?)
     }
 }
 
-fn good(said: &Output) -> Result<()> {
-    ensure!(said.ok(), "exit code {:?}: {}", said.code, said.text());
+fn good(result: &Output) -> Result<()> {
+    ensure!(result.ok(), "exit code {:?}: {}", result.code, result.text());
     Ok(())
 }

@@ -122,19 +122,19 @@ impl<'a> StackFixture<'a> {
 
     /// Waits until the status reports every remote disk as degraded, or none if `are_named` is false.
     fn wait_until(&self, are_named: bool) -> Result<()> {
-        let is_so =
+        let matches_expectation =
             |degraded: &str| self.fronts.iter().all(|front| degraded.contains(&front.name) == are_named);
-        until(WAIT_TIMEOUT, "the status", || Ok(is_so(&self.degraded()?).then_some(())))
+        until(WAIT_TIMEOUT, "the status", || Ok(matches_expectation(&self.degraded()?).then_some(())))
             .with_context(|| self.degraded().unwrap_or_default())
     }
 
     /// Copies a device's data at offset `mib` directly from the store into a file, and returns the file's path.
     fn witnessed(&self, front: &ExportedDevice, mib: u64) -> Result<PathBuf> {
-        let ([format, place], network) = (self.store.witness(front.disk), self.store.network());
+        let ([format, location], network) = (self.store.witness(front.disk), self.store.network());
         let (whole, part) = (network.dir.join("whole.raw"), network.dir.join("part.raw"));
         network
             .run("qemu-img")
-            .args(["convert", "-U", "-f", &format, "-O", "raw", &place])
+            .args(["convert", "-U", "-f", &format, "-O", "raw", &location])
             .arg(&whole)
             .success()?;
         let mut bytes = vec![0; (WRITTEN_MIB << 20) as usize];
@@ -155,11 +155,11 @@ impl<'a> StackFixture<'a> {
             self.store_has_pattern(front, 0, self.seed)?;
             self.store.change(front.disk, &format!("write -P 90 {} 1M", front.offset + (5 << 20)))?;
             let read = self.store.network().dir.join("read.raw");
-            let places = [format!("if={}", front.device.display()), format!("of={}", read.display())];
-            dd(&[&places[..], &["iflag=direct", "skip=5", "count=1"].map(Into::into)].concat())?;
+            let operands = [format!("if={}", front.device.display()), format!("of={}", read.display())];
+            dd(&[&operands[..], &["iflag=direct", "skip=5", "count=1"].map(Into::into)].concat())?;
             ensure!(
                 std::fs::read(&read)? == vec![90; 1 << 20],
-                "{}: what the store got is not read",
+                "{}: the device does not return the data written to the store",
                 front.disk
             );
         }
@@ -181,48 +181,51 @@ impl<'a> StackFixture<'a> {
                 "{user}:\n{devices}{list}{status}"
             );
             let explained = self.run(&format!("explain {}", front.name))?;
-            ensure!(explained.contains("64.0 MiB") && explained.ends_with("It works.\n"), "{explained}");
+            ensure!(
+                explained.contains("64.0 MiB") && explained.ends_with("The disk is available.\n"),
+                "{explained}"
+            );
         }
-        let said = self.node.plinth(&["remote", "remove", &self.fronts[2].name])?.output()?;
-        ensure!(said.code == Some(28) && said.stderr.contains("/dev/far/one"), "{}", said.text());
+        let result = self.node.plinth(&["remote", "remove", &self.fronts[2].name])?.output()?;
+        ensure!(result.code == Some(28) && result.stderr.contains("/dev/far/one"), "{}", result.text());
         Ok(())
     }
 
     pub fn killed_under_load(&mut self) -> Result<()> {
-        let (ends, devices) =
+        let (stop, devices) =
             (AtomicBool::new(false), self.fronts.iter().map(|f| f.device.clone()).collect::<Vec<_>>());
         let seeds: Vec<AtomicU64> = devices.iter().map(|_| AtomicU64::new(self.seed)).collect();
         let load = |device: &Path, done: &AtomicU64| {
-            while !ends.load(SeqCst) {
+            while !stop.load(SeqCst) {
                 let mut pattern = Pattern::new(done.load(SeqCst) + 1);
                 let round =
                     pattern.write(device, WRITTEN_MIB).and_then(|()| pattern.compare(device, WRITTEN_MIB));
                 round
-                    .inspect_err(|_| ends.store(true, SeqCst))
+                    .inspect_err(|_| stop.store(true, SeqCst))
                     .with_context(|| device.display().to_string())?;
                 done.fetch_add(1, SeqCst);
                 std::thread::sleep(LOAD_INTERVAL);
             }
             anyhow::Ok(())
         };
-        let go_on = || {
+        let wait_for_progress = || {
             let before: Vec<u64> = seeds.iter().map(|seed| seed.load(SeqCst)).collect();
             let have = || seeds.iter().zip(&before).all(|(seed, before)| seed.load(SeqCst) >= before + 2);
-            until(WAIT_TIMEOUT, "all loads go on", || Ok((ends.load(SeqCst) || have()).then_some(())))
+            until(WAIT_TIMEOUT, "all loads make progress", || Ok((stop.load(SeqCst) || have()).then_some(())))
         };
         std::thread::scope(|scope| {
             let loads: Vec<_> =
                 devices.iter().zip(&seeds).map(|(device, seed)| scope.spawn(|| load(device, seed))).collect();
-            let accident = go_on().and_then(|()| {
+            let outage = wait_for_progress().and_then(|()| {
                 self.store.kill();
                 let noticed = self.wait_until(true);
-                self.store.revive().and(noticed).and_then(|()| go_on())
+                self.store.revive().and(noticed).and_then(|()| wait_for_progress())
             });
-            ends.store(true, SeqCst);
+            stop.store(true, SeqCst);
             loads
                 .into_iter()
                 .try_for_each(|load| load.join().map_err(|_| anyhow!("a load panicked"))?)
-                .and(accident)
+                .and(outage)
         })?;
         self.fronts
             .iter()
@@ -240,8 +243,8 @@ impl<'a> StackFixture<'a> {
         let open = |front: &ExportedDevice| File::options().write(true).open(&front.device);
         let held = self.fronts.iter().map(open).collect::<Result<Vec<_>, _>>()?;
         for front in &self.fronts {
-            let places = [format!("if={}", source.display()), format!("of={}", front.device.display())];
-            dd(&[&places[..], &["oflag=direct", "seek=8"].map(Into::into)].concat())?;
+            let operands = [format!("if={}", source.display()), format!("of={}", front.device.display())];
+            dd(&[&operands[..], &["oflag=direct", "seek=8"].map(Into::into)].concat())?;
         }
         self.store.kill();
         self.store.revive()?;
@@ -302,7 +305,7 @@ impl<'a> StackFixture<'a> {
             self.run(words)?;
         }
         let left = || self.run("remote list --json");
-        until(WAIT_TIMEOUT, "nothing is open", || Ok((left()?.trim() == "[]").then_some(())))
+        until(WAIT_TIMEOUT, "all remote disks are closed", || Ok((left()?.trim() == "[]").then_some(())))
             .with_context(|| left().unwrap_or_default())
     }
 }

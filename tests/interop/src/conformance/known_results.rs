@@ -11,7 +11,7 @@ pub struct Contradiction {
     /// The clause of the standard.
     pub clause: &'static str,
     /// How the test contradicts the clause.
-    pub why: &'static str,
+    pub reason: &'static str,
 }
 
 /// All known contradictions. Each of these tests must still pass on another LUN kind.
@@ -20,15 +20,15 @@ pub const CONTRADICTIONS: &[Contradiction] = &[
         tests: "GetLBAStatus.UnmapSingle",
         kinds: &[LunKind::Phys],
         clause: "SBC-3 5.4.2.3",
-        why: "it asks for LBA i+1 and wants the first descriptor to begin at i+lbppb; the first descriptor begins at the \
-              LBA that was asked for (both are the same with one logical block in a physical one)",
+        reason: "it requests LBA i+1 and expects the first descriptor to start at i+lbppb, but the first descriptor starts at the \
+                 requested LBA (they are equal with one logical block per physical block)",
     },
     Contradiction {
         tests: "ProutReserve.Access",
         kinds: &[LunKind::Native4k],
         clause: "SBC-3 4.5",
-        why: "to see that a reservation lets it write, it sends 512 bytes for a WRITE(10) of one block, whatever the block \
-              size, and wants GOOD; a logical block is written whole, and 512 bytes are none of 4096",
+        reason: "to check that a reservation permits writes, it sends 512 bytes for a one-block WRITE(10) regardless of the block size \
+                 and expects GOOD, but a 4096-byte logical block can only be written in full",
     },
 ];
 
@@ -56,7 +56,7 @@ pub fn one_by_one(suite: &str) -> bool {
 pub fn not_applicable(test: &str, kind: LunKind) -> Option<&'static str> {
     let writes = ["ProutReserve.Access", "WriteVerify10.Dpo", "WriteVerify12.Dpo", "WriteVerify16.Dpo"];
     if kind == LunKind::ReadOnly && writes.iter().any(|name| test.starts_with(name)) {
-        return Some("it writes, whatever the options, and demands that the write succeeds");
+        return Some("it writes regardless of the options, and expects the write to succeed");
     }
     None
 }

@@ -39,9 +39,9 @@ use crate::target::Implementation as TargetKind;
 pub enum LunKind {
     /// Fully provisioned, 512-byte blocks.
     Plain,
-    /// Thin, 512-byte blocks, one in a physical block.
+    /// Thin, one 512-byte logical block per physical block.
     Thin,
-    /// Thin, eight logical blocks in a physical one.
+    /// Thin, eight logical blocks per physical block.
     Phys,
     /// Removable medium.
     Removable,
@@ -89,13 +89,13 @@ impl LunKind {
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// Only these kinds of logical unit
+    /// Test only these kinds of logical unit
     #[arg(long, value_enum, value_delimiter = ',')]
     pub kind: Vec<LunKind>,
-    /// Only tests of iscsi-test-cu whose name contains one of these, such as `Unmap` or `Write10.Simple`
+    /// Run only the iscsi-test-cu tests whose name contains one of these, such as `Unmap` or `Write10.Simple`
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub cu_test: Vec<String>,
-    /// Print the tests that did not pass whole, in the form of the baseline in known_results.rs
+    /// Print the tests that did not pass completely, in the format of the baseline in known_results.rs
     #[arg(long)]
     pub baseline: bool,
 }
@@ -117,7 +117,7 @@ pub fn register<'a>(suite: &mut Suite<'a>, target: TargetKind, args: &'a Args) {
         let results = run::run(target, kinds, is_wanted)?;
         ensure!(
             report::print(&results, args.baseline),
-            "a test failed or never passed whole; see the table above"
+            "a test failed or never passed completely; see the table above"
         );
         Ok(())
     };

@@ -87,7 +87,7 @@ impl RunningTest {
 
     fn outcome(&self) -> TestOutcome {
         match (&self.skipped, &self.left_out) {
-            (Some(why), _) => TestOutcome::Skipped(why.clone()),
+            (Some(reason), _) => TestOutcome::Skipped(reason.clone()),
             (None, Some(what)) => TestOutcome::InPart(what.clone()),
             (None, None) => TestOutcome::Passed,
         }
@@ -159,8 +159,13 @@ passed
     #[test]
     fn failure_includes_the_command_that_was_sent() {
         let (outcomes, _) = parse(LOG);
-        let Some(TestOutcome::Failed(why)) = outcomes.get("iSCSITMF.Bad") else { panic!("not failed") };
-        assert!(why.contains("status 2") && why.contains("WRITE10 (Expecting SUCCESS) LBA:0"), "{why}");
+        let Some(TestOutcome::Failed(reason)) = outcomes.get("iSCSITMF.Bad") else {
+            panic!("the test did not fail")
+        };
+        assert!(
+            reason.contains("status 2") && reason.contains("WRITE10 (Expecting SUCCESS) LBA:0"),
+            "{reason}"
+        );
     }
 
     #[test]

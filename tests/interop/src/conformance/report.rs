@@ -19,13 +19,13 @@ struct Row<'a> {
 }
 
 impl Row<'_> {
-    fn left_cleanly(&self, kind: LunKind) -> bool {
+    fn is_excused(&self, kind: LunKind) -> bool {
         known_results::contradiction(self.test, kind).is_some()
     }
 
     fn verdict(&self) -> Verdict {
         let fails = |(kind, outcome): &(LunKind, Option<&TestOutcome>)| match outcome {
-            Some(TestOutcome::Failed(_)) => !self.left_cleanly(*kind),
+            Some(TestOutcome::Failed(_)) => !self.is_excused(*kind),
             None => true,
             _ => false,
         };
@@ -41,15 +41,15 @@ impl Row<'_> {
     /// Returns the explanation of one cell, starting with a keyword such as `FAILED`.
     fn reason(&self, kind: LunKind, outcome: Option<&TestOutcome>) -> Option<String> {
         match outcome {
-            None => Some("FAILED it never ran".to_owned()),
-            Some(TestOutcome::Failed(why)) => Some(match known_results::contradiction(self.test, kind) {
-                None => format!("FAILED {why}"),
-                Some(c) => format!("AGAINST {}: {}", c.clause, c.why),
+            None => Some("FAILED the test never ran".to_owned()),
+            Some(TestOutcome::Failed(cause)) => Some(match known_results::contradiction(self.test, kind) {
+                None => format!("FAILED {cause}"),
+                Some(c) => format!("AGAINST {}: {}", c.clause, c.reason),
             }),
-            Some(TestOutcome::Skipped(why) | TestOutcome::InPart(why))
+            Some(TestOutcome::Skipped(cause) | TestOutcome::InPart(cause))
                 if self.verdict() == Verdict::NeverWhole =>
             {
-                Some(format!("SKIPPED {why}"))
+                Some(format!("SKIPPED {cause}"))
             }
             _ => None,
         }
@@ -60,7 +60,7 @@ impl Row<'_> {
             Some(TestOutcome::Passed) => ".",
             Some(TestOutcome::InPart(_)) => "p",
             Some(TestOutcome::Skipped(_)) => "s",
-            Some(TestOutcome::Failed(_)) if self.left_cleanly(kind) => "C",
+            Some(TestOutcome::Failed(_)) if self.is_excused(kind) => "C",
             Some(TestOutcome::Failed(_)) | None => "F",
             Some(TestOutcome::NotApplicable(_)) => "-",
         }
@@ -99,7 +99,7 @@ fn table(rows: &[Row<'_>], results: &Results) {
         println!("   {:>9}", known_results::stock(row.test));
     }
     println!(
-        ". passed whole   p passed, with steps left out   s skipped   F failed   C failed against the standard   - not run"
+        ". passed completely   p passed, with steps omitted   s skipped   F failed   C failed, but contradicts the standard   - not run"
     );
     for (kind, column) in &results.columns {
         let count = |wanted: fn(&TestOutcome) -> bool| column.values().filter(|o| wanted(o)).count();
@@ -118,17 +118,17 @@ fn table(rows: &[Row<'_>], results: &Results) {
 /// Prints why tests failed, were skipped or are excused, with one line per distinct reason.
 fn details(rows: &[Row<'_>]) {
     for row in rows {
-        let mut said: Vec<(String, Vec<&str>)> = Vec::new();
+        let mut reasons: Vec<(String, Vec<&str>)> = Vec::new();
         for (kind, outcome) in &row.cells {
             let Some(reason) = row.reason(*kind, *outcome) else { continue };
-            match said.iter_mut().find(|(known, _)| *known == reason) {
+            match reasons.iter_mut().find(|(known, _)| *known == reason) {
                 Some((_, kinds)) => kinds.push(kind.name()),
-                None => said.push((reason, vec![kind.name()])),
+                None => reasons.push((reason, vec![kind.name()])),
             }
         }
-        for (reason, kinds) in said {
-            let (what, why) = reason.split_once(' ').unwrap_or((&reason, ""));
-            println!("{what:7} {} on {}: {why}", row.test, kinds.join(", "));
+        for (reason, kinds) in reasons {
+            let (what, cause) = reason.split_once(' ').unwrap_or((&reason, ""));
+            println!("{what:7} {} on {}: {cause}", row.test, kinds.join(", "));
         }
     }
 }
@@ -145,7 +145,7 @@ fn judgement(rows: &[Row<'_>], results: &Results) -> bool {
     let count = |wanted: Verdict| rows.iter().filter(|r| r.verdict() == wanted).count();
     let (good, never, fails) = (count(Verdict::Good), count(Verdict::NeverWhole), count(Verdict::Fails));
     println!(
-        "{} tests on {} kinds: {good} pass whole on at least one kind and fail on none, {never} only skipped, {fails} fail",
+        "{} tests on {} kinds: {good} pass completely on at least one kind and fail on none, {never} only skipped, {fails} fail",
         rows.len(),
         results.columns.len()
     );

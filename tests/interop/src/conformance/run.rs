@@ -86,7 +86,7 @@ impl KindRun {
         target.add_target(1, &iqn)?;
         let lun =
             Lun { number: 1, path: file, block_size: kind.block_size(), params: kind.params().to_owned() };
-        target.add_lun(1, &lun).with_context(|| format!("cannot make the {} unit", kind.name()))?;
+        target.add_lun(1, &lun).with_context(|| format!("cannot create the {} LUN", kind.name()))?;
         Ok(Self { kind, iqn, target, logs, column: KindOutcomes::new(), deaths: Vec::new() })
     }
 
@@ -97,7 +97,9 @@ impl KindRun {
             let mut pending = Vec::new();
             for test in tests.iter().filter(|t| t.split('.').next() == Some(suite)) {
                 match known_results::not_applicable(test, self.kind) {
-                    Some(why) => drop(self.column.insert(test.clone(), TestOutcome::NotApplicable(why))),
+                    Some(reason) => {
+                        drop(self.column.insert(test.clone(), TestOutcome::NotApplicable(reason)))
+                    }
                     None => pending.push(test.clone()),
                 }
             }
@@ -118,8 +120,7 @@ impl KindRun {
             self.process(suite, &test, &mut pending)?;
             if pending.first() == Some(&test) {
                 pending.remove(0);
-                self.column
-                    .insert(test, TestOutcome::Failed("it gave no verdict, not even alone".to_owned()));
+                self.column.insert(test, TestOutcome::Failed("no verdict, even when run alone".to_owned()));
             }
         }
         Ok(())
@@ -149,13 +150,13 @@ impl KindRun {
             self.target.restart()?;
         }
         if let Some(test) = open {
-            let why = match (died, timed_out) {
+            let reason = match (died, timed_out) {
                 (true, _) => "the target died".to_owned(),
-                (false, true) => format!("not done after {} s", limit.as_secs()),
-                (false, false) => format!("the tool ended in the middle of it (exit code {code:?})"),
+                (false, true) => format!("timed out after {} s", limit.as_secs()),
+                (false, false) => format!("the tool exited during the test (exit code {code:?})"),
             };
             pending.retain(|t| *t != test);
-            self.column.insert(test, TestOutcome::Failed(why));
+            self.column.insert(test, TestOutcome::Failed(reason));
         }
         Ok(())
     }

@@ -44,7 +44,7 @@ struct Case {
     name: String,
     files: Vec<(String, String)>,
     /// The messages expected from Plinth's drbdadm.
-    says: Vec<String>,
+    expected: Vec<String>,
     /// Intended differences: the node and command, and the reason. The command is empty if the stock tool accepts a file that
     /// Plinth rejects.
     differences: Vec<(String, String)>,
@@ -67,8 +67,8 @@ fn check_all(cases: &[Case], check: fn(&Case, &Path) -> Result<()>) -> Result<()
     ensure!(!cases.is_empty(), "the file has no configurations");
     let (binary, mut failures) = (our_binary()?, Vec::new());
     for case in cases {
-        for (command, why) in &case.differences {
-            println!("intended difference: {} {command}\n    {why}", case.name);
+        for (command, reason) in &case.differences {
+            println!("intended difference: {} {command}\n    {reason}", case.name);
         }
         failures.extend(check(case, &binary).err().map(|error| format!("{}: {error:#}", case.name)));
     }
@@ -87,11 +87,11 @@ fn read(text: &str) -> Vec<Case> {
         };
         match line.split_at_checked(3) {
             Some(("-- ", file)) => case.files.push((file.to_owned(), String::new())),
-            Some(("?? ", text)) => case.says.push(text.to_owned()),
+            Some(("?? ", text)) => case.expected.push(text.to_owned()),
             Some(("~~ ", text)) => {
-                let why = lines.next_if(|next| !next.is_empty());
-                let (command, why) = why.map_or(("", text), |why| (text, why));
-                case.differences.push((command.to_owned(), why.to_owned()));
+                let reason = lines.next_if(|next| !next.is_empty());
+                let (command, reason) = reason.map_or(("", text), |reason| (text, reason));
+                case.differences.push((command.to_owned(), reason.to_owned()));
             }
             _ => {
                 if let Some((_, text)) = case.files.last_mut() {
@@ -109,7 +109,7 @@ fn written(case: &Case, line_end: &str) -> Result<tempfile::TempDir> {
     let dir = tempfile::Builder::new().prefix("plinth-drbd-").tempdir()?;
     for (name, text) in &case.files {
         let path = dir.path().join(name);
-        std::fs::create_dir_all(path.parent().context("a file has a folder")?)?;
+        std::fs::create_dir_all(path.parent().context("the path has no parent directory")?)?;
         std::fs::write(path, text.replace('\n', line_end))?;
     }
     Ok(dir)
@@ -140,7 +140,7 @@ fn same(case: &Case, binary: &Path, line_end: &str) -> Result<()> {
             }
             let differs = differs || anything;
             if is_same == differs {
-                let verdict = if differs { "is the same, but was to differ" } else { "differs" };
+                let verdict = if differs { "is identical, but should differ" } else { "differs" };
                 bail!(
                     "{command} on {node} {verdict}\nstock {:?}:\n{}ours {:?}:\n{}",
                     stock.code,
@@ -157,12 +157,17 @@ fn same(case: &Case, binary: &Path, line_end: &str) -> Result<()> {
 fn refused(case: &Case, binary: &Path) -> Result<()> {
     let dir = written(case, "\n")?;
     let (stock, ours) = both(binary, dir.path(), "dump", "alice")?;
-    ensure!(ours.code == Some(10), "ours ends with {:?}: {}", ours.code, ours.text());
-    for text in &case.says {
-        ensure!(ours.stderr.contains(text.as_str()), "ours does not say {text:?}:\n{}", ours.stderr);
+    ensure!(ours.code == Some(10), "Plinth exited with {:?}: {}", ours.code, ours.text());
+    for text in &case.expected {
+        ensure!(ours.stderr.contains(text.as_str()), "Plinth's output lacks {text:?}:\n{}", ours.stderr);
     }
-    let reads = stock.ok();
-    ensure!(reads != case.differences.is_empty(), "stock ends with {:?}: {}", stock.code, stock.text());
+    let is_accepted = stock.ok();
+    ensure!(
+        is_accepted != case.differences.is_empty(),
+        "the stock tool exited with {:?}: {}",
+        stock.code,
+        stock.text()
+    );
     Ok(())
 }
 

@@ -62,11 +62,13 @@ impl DrbdmetaPair<'_> {
     /// Creates an empty image.
     fn image(&self, name: &str, bytes: u64) -> Result<PathBuf> {
         let path = self.dir.path().join(name);
-        File::create(&path)?.set_len(bytes).with_context(|| format!("an image of {bytes} bytes"))?;
+        File::create(&path)?
+            .set_len(bytes)
+            .with_context(|| format!("cannot create an image of {bytes} bytes"))?;
         Ok(path)
     }
 
-    fn run(&self, tool: Tool, image: &Path, place: &str, args: &[&str]) -> Result<Output> {
+    fn run(&self, tool: Tool, image: &Path, location: &str, args: &[&str]) -> Result<Output> {
         let run = match tool {
             Tool::Ours => TestCommand::new(self.binary).arg("drbdmeta").env("PLINTH_ROOT", self.dir.path()),
             Tool::Stock => {
@@ -82,24 +84,24 @@ impl DrbdmetaPair<'_> {
                 run.arg(self.dir.path().join("var/lib/drbd"))
             }
         };
-        run.args(["--force", "-", "v08"]).arg(image).arg(place).args(args).output()
+        run.args(["--force", "-", "v08"]).arg(image).arg(location).args(args).output()
     }
 
     /// Runs a tool, which must succeed, and returns its standard output.
-    fn done(&self, tool: Tool, image: &Path, place: &str, args: &[&str]) -> Result<String> {
-        let output = self.run(tool, image, place, args)?;
+    fn done(&self, tool: Tool, image: &Path, location: &str, args: &[&str]) -> Result<String> {
+        let output = self.run(tool, image, location, args)?;
         ensure!(output.ok(), "{tool:?} {args:?}: {:?}\n{}", output.code, output.text());
         Ok(output.stdout)
     }
 
     /// Runs the same command with both tools on their own images. The exit codes and the resulting images must match.
-    fn same(&self, images: [&Path; 2], place: &str, args: &[&str]) -> Result<()> {
-        let ended: Vec<Option<i32>> = TOOLS
+    fn same(&self, images: [&Path; 2], location: &str, args: &[&str]) -> Result<()> {
+        let codes: Vec<Option<i32>> = TOOLS
             .iter()
             .zip(images)
-            .map(|(&tool, image)| self.run(tool, image, place, args).map(|o| o.code))
+            .map(|(&tool, image)| self.run(tool, image, location, args).map(|o| o.code))
             .collect::<Result<_>>()?;
-        ensure!(ended[0] == ended[1], "{args:?}: exit codes {ended:?}");
+        ensure!(codes[0] == codes[1], "{args:?}: exit codes {codes:?}");
         equal(images[0], images[1]).with_context(|| format!("{args:?}"))
     }
 }
@@ -170,20 +172,20 @@ fn create(both: &DrbdmetaPair<'_>) -> Result<()> {
         &["--al-stripes", "7", "--peer-max-bio-size", "128k"],
     ];
     for bytes in SIZES {
-        for place in ["internal", "flex-external", "0", "1"] {
+        for location in ["internal", "flex-external", "0", "1"] {
             // The stock tool accepts an index that does not fit on the device, and enlarges a file for it.
-            if place == "1" && (128 * MIB..129 * MIB).contains(&(bytes - 1)) {
+            if location == "1" && (128 * MIB..129 * MIB).contains(&(bytes - 1)) {
                 continue;
             }
             for options in stripes.into_iter().take(if bytes > 1 << 36 { 1 } else { 3 }) {
                 let images = [both.image("stock", bytes)?, both.image("ours", bytes)?];
                 let args = [&["create-md"], options].concat();
-                let what = || format!("{bytes} bytes, {place}, {options:?}");
-                both.same([&images[0], &images[1]], place, &args).with_context(what)?;
-                let said = |tool, image| {
-                    both.run(tool, image, place, &["dump-md"]).map(|o| (o.code, facts(&o.stdout)))
+                let what = || format!("{bytes} bytes, {location}, {options:?}");
+                both.same([&images[0], &images[1]], location, &args).with_context(what)?;
+                let run_tool = |tool, image| {
+                    both.run(tool, image, location, &["dump-md"]).map(|o| (o.code, facts(&o.stdout)))
                 };
-                let (stock, ours) = (said(Tool::Stock, &images[1])?, said(Tool::Ours, &images[0])?);
+                let (stock, ours) = (run_tool(Tool::Stock, &images[1])?, run_tool(Tool::Ours, &images[0])?);
                 ensure!(stock == ours, "{}: dumps differ:\n{stock:?}\n{ours:?}", what());
             }
         }
@@ -192,7 +194,7 @@ fn create(both: &DrbdmetaPair<'_>) -> Result<()> {
 }
 
 fn change(both: &DrbdmetaPair<'_>) -> Result<()> {
-    for place in ["internal", "flex-external"] {
+    for location in ["internal", "flex-external"] {
         let images = [both.image("stock", 64 * MIB)?, both.image("ours", 64 * MIB)?];
         for line in [
             "create-md",
@@ -213,11 +215,12 @@ fn change(both: &DrbdmetaPair<'_>) -> Result<()> {
             "get-gi",
         ] {
             let args: Vec<&str> = line.split(' ').collect();
-            both.same([&images[0], &images[1]], place, &args)?;
-            for question in ["get-gi", "dstate", "read-dev-uuid"] {
-                let ask = |tool, image| both.run(tool, image, place, &[question]).map(|o| (o.code, o.stdout));
-                let (stock, ours) = (ask(Tool::Stock, &images[1])?, ask(Tool::Ours, &images[0])?);
-                ensure!(stock == ours, "{question} after {line}: stock {stock:?}, ours {ours:?}");
+            both.same([&images[0], &images[1]], location, &args)?;
+            for query in ["get-gi", "dstate", "read-dev-uuid"] {
+                let run_query =
+                    |tool, image| both.run(tool, image, location, &[query]).map(|o| (o.code, o.stdout));
+                let (stock, ours) = (run_query(Tool::Stock, &images[1])?, run_query(Tool::Ours, &images[0])?);
+                ensure!(stock == ours, "{query} after {line}: stock {stock:?}, ours {ours:?}");
             }
         }
     }
@@ -348,8 +351,8 @@ fn crash(both: &DrbdmetaPair<'_>) -> Result<()> {
                     File::options().write(true).open(&images[0])?.write_all_at(&[0xee; 512], block + 1024)?;
                 }
                 copy(&images[0], &images[1])?;
-                let said = |tool, image| both.run(tool, image, "internal", &["apply-al"]);
-                let (stock, ours) = (said(Tool::Stock, &images[0])?, said(Tool::Ours, &images[1])?);
+                let run_tool = |tool, image| both.run(tool, image, "internal", &["apply-al"]);
+                let (stock, ours) = (run_tool(Tool::Stock, &images[0])?, run_tool(Tool::Ours, &images[1])?);
                 let marked =
                     |o: &Output| o.stderr.lines().find(|l| l.starts_with("Marked")).map(str::to_owned);
                 let (a, b) = ((stock.code, marked(&stock)), (ours.code, marked(&ours)));
@@ -378,13 +381,13 @@ fn grow(both: &DrbdmetaPair<'_>) -> Result<()> {
             // Each tool uses the other tool's record to find the old location of the metadata.
             let code =
                 both.run(TOOLS[usize::from(tool == Tool::Stock)], image, "internal", &["get-gi"])?.code;
-            ensure!(code == Some(1), "metadata at a place that is the end no more: {code:?}");
+            ensure!(code == Some(1), "metadata was found although the device has grown: {code:?}");
             both.done(tool, image, "internal", &["check-resize"])?;
             let moved = bits(&both.done(Tool::Ours, image, "internal", &["dump-md"])?);
             let is_larger = before.div_ceil(128 * MIB) != after.div_ceil(128 * MIB);
             ensure!(
                 moved == dumped || (tool == Tool::Stock && is_larger),
-                "{tool:?}, {before} to {after}: other bits"
+                "{tool:?}, {before} to {after}: the bitmap changed"
             );
         }
     }
@@ -395,7 +398,7 @@ fn refuse(both: &DrbdmetaPair<'_>) -> Result<()> {
     let small = both.image("small", 69120)?;
     let empty = both.image("empty", 64 * MIB)?;
     let absent = both.dir.path().join("absent");
-    for (image, place, line) in [
+    for (image, location, line) in [
         (&small, "internal", "create-md"),
         (&small, "flex-external", "create-md"),
         (&empty, "1", "create-md"),
@@ -419,19 +422,19 @@ fn refuse(both: &DrbdmetaPair<'_>) -> Result<()> {
         (&empty, "internal", "restore-md /nonexistent"),
     ] {
         let args: Vec<&str> = line.split(' ').collect();
-        let codes = TOOLS.map(|tool| both.run(tool, image, place, &args).ok().and_then(|o| o.code));
-        ensure!(codes[0] == codes[1] && codes[0].is_some(), "{place} {line}: exit codes {codes:?}");
+        let codes = TOOLS.map(|tool| both.run(tool, image, location, &args).ok().and_then(|o| o.code));
+        ensure!(codes[0] == codes[1] && codes[0].is_some(), "{location} {line}: exit codes {codes:?}");
     }
     for (program, args) in [("mkfs.ext4", &["-q", "-F"][..]), ("mkswap", &[])] {
         let image = both.image("data", 64 * MIB)?;
         TestCommand::new(program).args(args).arg(&image).success()?;
         let before = blocks(&image)?;
         for tool in TOOLS {
-            for place in ["internal", "flex-external"] {
-                let code = both.run(tool, &image, place, &["create-md"])?.code;
+            for location in ["internal", "flex-external"] {
+                let code = both.run(tool, &image, location, &["create-md"])?.code;
                 ensure!(
                     code == Some(40) && blocks(&image)? == before,
-                    "{tool:?} on what {program} made: {code:?}"
+                    "{tool:?} on an image formatted by {program}: {code:?}"
                 );
             }
         }

@@ -31,8 +31,9 @@ pub fn register(round: &mut CaseGroup<'_, '_>) {
 fn commands() -> Result<Vec<String>> {
     let help = TestCommand::new(STOCK).arg("help").output()?;
     let text = help.text();
-    let (_, list) = text.split_once("Commands are:").context("its help lists no commands")?;
-    let (list, _) = list.split_once("To get").context("its help has another end")?;
+    let (_, list) = text.split_once("Commands are:").context("the help lists no commands")?;
+    let (list, _) =
+        list.split_once("To get").context("cannot find the end of the command list in the help")?;
     Ok(list.split_whitespace().map(str::to_owned).collect())
 }
 
@@ -58,7 +59,10 @@ fn options(binary: &Path) -> Result<()> {
         let (stock, ours) = (facts(&stock), facts(&ours));
         let missing: Vec<_> = stock.difference(&ours).collect();
         let more: Vec<_> = ours.difference(&stock).collect();
-        ensure!(missing.is_empty() && more.is_empty(), "{command}: ours lacks {missing:?}, and has {more:?}");
+        ensure!(
+            missing.is_empty() && more.is_empty(),
+            "{command}: Plinth lacks {missing:?}, and adds {more:?}"
+        );
     }
     Ok(())
 }
@@ -101,8 +105,8 @@ fn ocf(node: &Node, name: &str, dir: &Path, action: &str) -> Result<(Option<i32>
     let run = node.plinth(&["ocf-drbd", action])?.env("__DRBD_NODE__", name).env("HA_SBIN_DIR", dir);
     let run = run.env("OCF_RESKEY_drbd_resource", "r0").env("OCF_RESKEY_drbdconf", file);
     let run = run.env("OCF_RESKEY_CRM_meta_notify", "true").env("OCF_RESKEY_CRM_meta_interval", "10000");
-    let said = run.env("OCF_RESKEY_CRM_meta_timeout", "40000").output()?;
-    Ok((said.code, said.text()))
+    let result = run.env("OCF_RESKEY_CRM_meta_timeout", "40000").output()?;
+    Ok((result.code, result.text()))
 }
 
 fn agent() -> Result<()> {
@@ -111,40 +115,40 @@ fn agent() -> Result<()> {
         std::os::unix::fs::symlink("/bin/true", dir.path().join(program))?;
     }
     let [alice, bob] = start(dir.path())?;
-    let does = |node: &Node, name: &str, action: &str, code: i32| {
-        let said = ocf(node, name, dir.path(), action)?;
-        ensure!(said.0 == Some(code), "{name}: {action}: {said:?}, expected {code}");
+    let expect_code = |node: &Node, name: &str, action: &str, code: i32| {
+        let result = ocf(node, name, dir.path(), action)?;
+        ensure!(result.0 == Some(code), "{name}: {action}: {result:?}, expected {code}");
         Ok::<_, anyhow::Error>(())
     };
-    does(&alice, "alice", "monitor", 7)?;
-    does(&alice, "alice", "start", 0)?;
-    does(&bob, "bob", "start", 0)?;
+    expect_code(&alice, "alice", "monitor", 7)?;
+    expect_code(&alice, "alice", "start", 0)?;
+    expect_code(&bob, "bob", "start", 0)?;
     // An administrator must choose the initial sync source once.
     adm(&alice, "alice", "drbdadm primary --force r0").success()?;
     adm(&alice, "alice", "drbdsetup wait-sync 0 --wfc-timeout=60").success()?;
-    does(&alice, "alice", "demote", 0)?;
+    expect_code(&alice, "alice", "demote", 0)?;
     for (node, name, others) in [(&alice, "alice", &bob), (&bob, "bob", &alice)] {
-        does(node, name, "promote", 0)?;
-        does(node, name, "monitor", 8)?;
+        expect_code(node, name, "promote", 0)?;
+        expect_code(node, name, "monitor", 8)?;
         let device = node.root().join("dev/drbd0");
         let found = TestCommand::new("head").args(["-c", "6"]).arg(&device).success()?.stdout;
-        ensure!(name == "alice" || found == "alice\n", "{name} finds {found:?}");
+        ensure!(name == "alice" || found == "alice\n", "{name} read {found:?}");
         let write = format!("echo {name} | dd of={} conv=notrunc,fsync status=none", device.display());
         TestCommand::new("sh").args(["-ec", &write]).success()?;
         let refused = adm(others, "the other", "drbdsetup primary 0").output()?;
-        ensure!(refused.code == Some(11), "two are primary: {}", refused.text());
-        does(node, name, "demote", 0)?;
-        ensure!(!device.is_symlink(), "{} is still there", device.display());
+        ensure!(refused.code == Some(11), "both nodes are primary: {}", refused.text());
+        expect_code(node, name, "demote", 0)?;
+        ensure!(!device.is_symlink(), "{} still exists", device.display());
     }
     for (node, name) in [(&alice, "alice"), (&bob, "bob")] {
-        does(node, name, "stop", 0)?;
-        does(node, name, "monitor", 7)?;
+        expect_code(node, name, "stop", 0)?;
+        expect_code(node, name, "monitor", 7)?;
     }
     Ok(())
 }
 
 /// Returns a command's output, followed by its exit code if that is not 0.
-fn said(node: &Node, name: &str, line: &str) -> Result<String> {
+fn output_of(node: &Node, name: &str, line: &str) -> Result<String> {
     if line == "proc" {
         // The file may be slightly out of date.
         std::thread::sleep(Duration::from_millis(1500));
@@ -157,10 +161,10 @@ fn said(node: &Node, name: &str, line: &str) -> Result<String> {
             .collect());
     }
     let output = adm(node, name, line).output()?;
-    let complaint = output.stderr.lines().filter(|line| !line.contains("__DRBD_NODE__"));
-    let complaint: String = complaint.map(|line| format!("{line}\n")).collect();
+    let errors = output.stderr.lines().filter(|line| !line.contains("__DRBD_NODE__"));
+    let errors: String = errors.map(|line| format!("{line}\n")).collect();
     let code = output.code.filter(|code| *code != 0).map_or(String::new(), |code| format!("exit {code}\n"));
-    Ok(output.stdout + &complaint + &code)
+    Ok(output.stdout + &errors + &code)
 }
 
 fn pair() -> Result<()> {
@@ -178,8 +182,8 @@ fn pair() -> Result<()> {
             .iter()
             .zip(&nodes)
             .find_map(|(name, node)| Some((*name, node, line.strip_prefix(*name)?)));
-        let (name, node, step) = step.with_context(|| format!("no step: {line}"))?;
-        let (kind, command) = step.split_at_checked(2).context("a step has a command")?;
+        let (name, node, step) = step.with_context(|| format!("invalid step: {line}"))?;
+        let (kind, command) = step.split_at_checked(2).context("the step has no command")?;
         let is_step =
             |line: &str| line.starts_with("== ") || HOST_NAMES.iter().any(|name| line.starts_with(name));
         let expected: String = std::iter::from_fn(|| lines.next_if(|line| !is_step(line)))
@@ -192,14 +196,14 @@ fn pair() -> Result<()> {
                 let wanted = format!("{command}\n{expected}");
                 let mut last = String::new();
                 let found = until(WAIT_TIMEOUT, &what(), || {
-                    last = said(node, name, "drbdadm status r0")?;
+                    last = output_of(node, name, "drbdadm status r0")?;
                     Ok(last.contains(wanted.trim_end()).then_some(()))
                 });
                 found.with_context(|| last)?;
             }
             _ => {
-                let ours = said(node, name, command)?;
-                ensure!(ours == expected, "{}\nstock said:\n{expected}ours says:\n{ours}", what());
+                let ours = output_of(node, name, command)?;
+                ensure!(ours == expected, "{}\nstock output:\n{expected}Plinth's output:\n{ours}", what());
                 steps += 1;
             }
         }

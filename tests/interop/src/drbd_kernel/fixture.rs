@@ -48,7 +48,7 @@ pub struct DrbdFixture {
     pub node: RwLock<Node>,
     shell: Mutex<Option<GuestShell>>,
     /// The guest's cached /proc/drbd. Every command invalidates it.
-    said: Mutex<Option<(Instant, String)>>,
+    cached_states: Mutex<Option<(Instant, String)>>,
     image: Image,
     logs: PathBuf,
     dir: PathBuf,
@@ -76,11 +76,11 @@ pub struct VolumeState {
 fn configuration(specs: &[ResourceSpec], dir: &Path, me: &str, ports: &[[String; 2]]) -> String {
     let resource = |(minor, spec): (usize, &ResourceSpec)| {
         let (dir, letter) = (dir.display(), char::from(b'a' + minor as u8));
-        let [here, there] = &ports[minor];
+        let [local, remote] = &ports[minor];
         let ResourceSpec { name, net, .. } = spec;
         format!(
             "resource {name} {{ device minor {minor}; meta-disk internal; net {{ {NET_OPTIONS} {net} }} disk {{ {DISK_OPTIONS} }} \
-             on {me} {{ disk {dir}/ours{minor}.img; address {here}; }} on peer {{ disk /dev/vd{letter}; address {there}; }} }}\n"
+             on {me} {{ disk {dir}/ours{minor}.img; address {local}; }} on peer {{ disk /dev/vd{letter}; address {remote}; }} }}\n"
         )
     };
     let all: String = specs.iter().enumerate().map(resource).collect();
@@ -101,12 +101,12 @@ impl DrbdFixture {
             for side in ["ours", "peer"] {
                 sparse_file(&dir.join(format!("{side}{minor}.img")), spec.bytes)?;
             }
-            let (here, guest) = (free_port(), free_port());
-            let pair = [Relay::start(here)?, Relay::start(guest)?];
+            let (local, guest) = (free_port(), free_port());
+            let pair = [Relay::start(local)?, Relay::start(guest)?];
             let inside = GUEST_PORT + minor as u16;
             forwards.push((guest.port(), inside));
             ports.push((
-                [format!("{here}"), format!("127.0.0.1:{}", pair[1].port())],
+                [format!("{local}"), format!("127.0.0.1:{}", pair[1].port())],
                 [format!("10.0.2.2:{}", pair[0].port()), format!("10.0.2.15:{inside}")],
             ));
             links.push(Mutex::new(pair));
@@ -123,7 +123,7 @@ impl DrbdFixture {
         let rig = DrbdFixture {
             node: RwLock::new(node),
             shell: Mutex::new(None),
-            said: Mutex::new(None),
+            cached_states: Mutex::new(None),
             image,
             logs,
             dir,
@@ -148,33 +148,33 @@ impl DrbdFixture {
 
     fn boot(&self) -> Result<()> {
         let disks = (0..self.specs.len()).map(|minor| self.dir.join(format!("peer{minor}.img")));
-        let machine = GuestConfig {
+        let guest_config = GuestConfig {
             forwards: self.forwards.clone(),
             kept_disks: disks.collect(),
             ..GuestConfig::new(GUEST_LIFETIME)
         };
         let values = [("configuration", std::fs::read_to_string(self.dir.join("peer.conf"))?)];
         let script = include_str!("../../guest/drbd.sh");
-        *lock(&self.shell) = Some(GuestShell::boot(&self.image, &self.logs, &values, script, &machine)?);
+        *lock(&self.shell) = Some(GuestShell::boot(&self.image, &self.logs, &values, script, &guest_config)?);
         Ok(())
     }
 
     /// Returns the guest's /proc/drbd.
     fn peer_states(&self) -> Result<String> {
-        let mut said = lock(&self.said);
-        if let Some((_, text)) = said.as_ref().filter(|(at, _)| at.elapsed() < STATE_CACHE_TTL) {
+        let mut cached = lock(&self.cached_states);
+        if let Some((_, text)) = cached.as_ref().filter(|(at, _)| at.elapsed() < STATE_CACHE_TTL) {
             return Ok(text.clone());
         }
         let text = lock(&self.shell).as_mut().context("the guest is off")?.run("states")?;
-        *said = Some((Instant::now(), text.clone()));
+        *cached = Some((Instant::now(), text.clone()));
         Ok(text)
     }
 
     /// Runs a shell command in the guest.
     pub fn peer(&self, line: &str) -> Result<String> {
-        let said = lock(&self.shell).as_mut().context("the guest is off")?.run(line);
-        lock(&self.said).take();
-        said
+        let result = lock(&self.shell).as_mut().context("the guest is off")?.run(line);
+        lock(&self.cached_states).take();
+        result
     }
 
     fn with_node<T>(&self, call: impl FnOnce(&Node) -> T) -> T {
@@ -184,10 +184,10 @@ impl DrbdFixture {
     /// Runs Plinth's drbdadm, which must succeed, and returns its output.
     pub fn ours(&self, line: &str) -> Result<String> {
         let run = self.with_node(|n| n.command("drbdadm").args(line.split(' ')));
-        let said = run.output()?;
-        lock(&self.said).take();
-        ensure!(said.ok(), "drbdadm {line}: exit code {:?}: {}", said.code, said.text());
-        Ok(said.stdout)
+        let result = run.output()?;
+        lock(&self.cached_states).take();
+        ensure!(result.ok(), "drbdadm {line}: exit code {:?}: {}", result.code, result.text());
+        Ok(result.stdout)
     }
 
     /// Kills Plinth's daemon with SIGKILL and restarts it.
@@ -259,9 +259,9 @@ impl ResourcePair<'_> {
 
     /// Attaches Plinth's device as a block device of this host.
     pub fn attach(&self) -> Result<PathBuf> {
-        let said = self.rig.with_node(|n| n.plinth(&["attach", &self.device()]))?.success()?;
-        let device = said.stdout.split_whitespace().find(|word| word.starts_with("/dev/loop"));
-        Ok(device.with_context(|| format!("no loop device in {:?}", said.stdout))?.into())
+        let result = self.rig.with_node(|n| n.plinth(&["attach", &self.device()]))?.success()?;
+        let device = result.stdout.split_whitespace().find(|word| word.starts_with("/dev/loop"));
+        Ok(device.with_context(|| format!("no loop device in {:?}", result.stdout))?.into())
     }
 
     pub fn detach(&self) -> Result<()> {
@@ -273,7 +273,7 @@ impl ResourcePair<'_> {
         for relay in lock(&self.rig.links[self.minor]).iter_mut() {
             if up { relay.mend()? } else { relay.cut() }
         }
-        lock(&self.rig.said).take();
+        lock(&self.rig.cached_states).take();
         Ok(())
     }
 
@@ -301,7 +301,7 @@ impl ResourcePair<'_> {
 
     /// Waits until both nodes report that they are connected, with these roles and disk states (Plinth's first).
     pub fn both(&self, roles: [&str; 2], disks: [&str; 2]) -> Result<()> {
-        let turned = |pair: [&str; 2]| [pair[1].to_owned(), pair[0].to_owned()];
+        let swapped = |pair: [&str; 2]| [pair[1].to_owned(), pair[0].to_owned()];
         let mut last = None;
         let what = format!("{}: both are connected, {roles:?}, {disks:?}", self.name);
         let found = until(WAIT_TIMEOUT, &what, || {
@@ -310,8 +310,8 @@ impl ResourcePair<'_> {
             let good = [&ours, &theirs].iter().all(|s| s.connection == "Connected")
                 && ours.roles == roles
                 && ours.disks == disks
-                && theirs.roles == turned(roles)
-                && theirs.disks == turned(disks);
+                && theirs.roles == swapped(roles)
+                && theirs.disks == swapped(disks);
             last = Some([ours, theirs]);
             Ok(good.then_some(()))
         });
@@ -322,11 +322,11 @@ impl ResourcePair<'_> {
     /// state.
     pub fn was(&self, connections: [&str; 2]) -> Result<()> {
         let [own, peer] = connections;
-        let (volume, turn) = (format!("block drbd{}: conn(", self.minor), format!("-> {own} )"));
-        until(WAIT_TIMEOUT, &format!("{}: {connections:?} at some time", self.name), || {
+        let (volume, transition) = (format!("block drbd{}: conn(", self.minor), format!("-> {own} )"));
+        until(WAIT_TIMEOUT, &format!("{}: {connections:?} in the logs", self.name), || {
             let log = std::fs::read_to_string(self.rig.with_node(|node| node.log().to_owned()))
                 .context("plinthd's log")?;
-            if !log.lines().any(|line| line.contains(&volume) && line.contains(&turn)) {
+            if !log.lines().any(|line| line.contains(&volume) && line.contains(&transition)) {
                 return Ok(None);
             }
             let count = self.rig.peer(&format!("dmesg | grep -c '{volume}.*-> {peer} )' || true"))?;
@@ -335,7 +335,7 @@ impl ResourcePair<'_> {
     }
 
     /// Corrupts blocks of one disk without its node's knowledge.
-    pub fn invalidate_snapshot(&self, ours: bool, blocks: &[u64]) -> Result<()> {
+    pub fn corrupt(&self, ours: bool, blocks: &[u64]) -> Result<()> {
         let side = if ours { "ours" } else { "peer" };
         let path = self.rig.dir.join(format!("{side}{}.img", self.minor));
         let file = std::fs::File::options().write(true).open(path)?;
@@ -365,7 +365,7 @@ impl ResourcePair<'_> {
         let (ours, theirs) = (self.data("ours")?, self.data("peer")?);
         ensure!(
             ours.len() == theirs.len(),
-            "{}: {} bytes here, {} there",
+            "{}: {} bytes on Plinth's disk, {} on the peer's",
             self.name,
             ours.len(),
             theirs.len()

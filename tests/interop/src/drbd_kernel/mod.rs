@@ -15,7 +15,8 @@ use crate::target::{Implementation, Programs};
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// So many rounds of deaths more: of either node and of both, while they write and in resyncs; each boots the guest three times
+    /// Number of additional crash rounds, which crash either node and both during writes and resyncs; each boots the guest three
+    /// times
     #[arg(long, default_value_t = 0)]
     deaths: u32,
 }

@@ -91,7 +91,7 @@ fn cut(pair: ResourcePair<'_>) -> Result<()> {
     pair.link(true)?;
     pair.same(PRIMARY_SECONDARY)?;
     let copied = pair.states()?[1].received - before;
-    ensure!(copied > 0 && copied <= 8000, "{copied} KiB were copied, and 8000 were written to");
+    ensure!(copied > 0 && copied <= 8000, "{copied} KiB were resynced, expected 1 to 8000");
     // Repeat, disconnecting with drbdadm instead.
     pair.peer("disconnect")?;
     scatter(&device, 3, 20, 5000)?;
@@ -117,10 +117,10 @@ fn moves(pair: ResourcePair<'_>) -> Result<()> {
     let device = pair.attach()?;
     TestCommand::new("e2fsck").args(["-f", "-n"]).arg(&device).limit(Duration::from_secs(60)).success()?;
     for line in sums.lines() {
-        let (sum, file) = line.split_once("  ").context("a sum and a name")?;
+        let (sum, file) = line.split_once("  ").context("expected a checksum and a file name")?;
         let read = format!("debugfs -R 'cat {file}' {} 2>/dev/null | sha256sum", device.display());
         let found = TestCommand::new("sh").args(["-c", &read]).success()?.stdout;
-        ensure!(found.starts_with(sum), "{file} has another content here: {found} instead of {sum}");
+        ensure!(found.starts_with(sum), "{file} differs on Plinth: checksum {found}, expected {sum}");
     }
     pair.detach()?;
     pair.same(PRIMARY_SECONDARY)
@@ -155,10 +155,10 @@ fn digests(pair: ResourcePair<'_>) -> Result<()> {
     // Each node finds the corruption on the other's disk. If there is a primary, DRBD resyncs the blocks from it at the next
     // connection.
     for ours in [true, false] {
-        let adm = |on_ours, words| if on_ours { pair.ours(words) } else { pair.peer(words) };
+        let adm = |on_ours, command| if on_ours { pair.ours(command) } else { pair.peer(command) };
         let roles = if ours { ["Secondary", "Primary"] } else { PRIMARY_SECONDARY };
         adm(!ours, "primary")?;
-        pair.invalidate_snapshot(ours, &[7, 900, 901, 4000])?;
+        pair.corrupt(ours, &[7, 900, 901, 4000])?;
         adm(!ours, "verify")?;
         until(Duration::from_secs(60), "a verify finds four blocks", || {
             let found = pair.states()?.iter().all(|s| s.connection == "Connected" && s.out_of_sync == 16);
@@ -192,8 +192,8 @@ fn behind(pair: ResourcePair<'_>) -> Result<()> {
     for block in [9, last] {
         pair.rig.peer(&format!("{write} of={} seek={block}", pair.device()))?;
     }
-    for words in ["secondary", "down", "up"] {
-        pair.peer(words)?;
+    for command in ["secondary", "down", "up"] {
+        pair.peer(command)?;
     }
     pair.ours("connect")?;
     pair.same(BOTH_SECONDARY)
@@ -261,11 +261,11 @@ fn in_resyncs(rig: &DrbdFixture, die: fn(&DrbdFixture) -> Result<()>) -> Result<
     cut.ours("invalidate-remote")?;
     moves.peer("primary")?;
     moves.peer("invalidate-remote")?;
-    until(Duration::from_secs(30), "both resyncs go on", || {
-        let go_on = [cut, moves].iter().all(|pair| {
+    until(Duration::from_secs(30), "both resyncs are in progress", || {
+        let are_syncing = [cut, moves].iter().all(|pair| {
             pair.states().is_ok_and(|states| states.iter().any(|s| s.connection.starts_with("Sync")))
         });
-        Ok(go_on.then_some(()))
+        Ok(are_syncing.then_some(()))
     })?;
     die(rig)?;
     cut.same(PRIMARY_SECONDARY)?;

@@ -44,12 +44,12 @@ impl<'a> DaemonMount<'a> {
         Ok(shell.dir(&self.at).limit(limit).success()?.stdout)
     }
 
-    /// Checks that the quota usage matches the files, except for the owner IDs in `but`.
-    pub fn has_counted(&self, but: &[u32]) -> Result<()> {
-        let said = self.node.command("gfs2_quota").args(["check", "-f"]).arg(&self.at).output()?;
-        let is_excused = |line: &str| but.iter().any(|id| line.contains(&format!(" {id}: scan")));
-        let is_right = said.ok() || said.stderr.is_empty() && said.stdout.lines().all(is_excused);
-        ensure!(is_right && !said.timed_out, "gfs2_quota check: {}", said.text());
+    /// Checks that the quota usage matches the files, except for the owner IDs in `except`.
+    pub fn has_counted(&self, except: &[u32]) -> Result<()> {
+        let result = self.node.command("gfs2_quota").args(["check", "-f"]).arg(&self.at).output()?;
+        let is_excused = |line: &str| except.iter().any(|id| line.contains(&format!(" {id}: scan")));
+        let is_right = result.ok() || result.stderr.is_empty() && result.stdout.lines().all(is_excused);
+        ensure!(is_right && !result.timed_out, "gfs2_quota check: {}", result.text());
         Ok(())
     }
 
@@ -80,12 +80,12 @@ impl<'a> DaemonMount<'a> {
                 scope.spawn(|| (1..).try_for_each(|number| write_synced(&load, number, &synced))),
                 scope.spawn(|| (0..).try_for_each(|number| come_and_go(&churn, number))),
             ];
-            let needs_cluster = || loads.iter().any(|load| load.is_finished());
+            let has_ended_early = || loads.iter().any(|load| load.is_finished());
             let busy = until(Duration::from_secs(60), "files are synced", || {
-                Ok((synced.load(Ordering::Relaxed) >= 20 || needs_cluster()).then(needs_cluster))
+                Ok((synced.load(Ordering::Relaxed) >= 20 || has_ended_early()).then(has_ended_early))
             });
             self.node.kill()?;
-            let ends = loads.map(|load| load.join().unwrap_or_else(|_| Err(anyhow!("it panicked"))));
+            let ends = loads.map(|load| load.join().unwrap_or_else(|_| Err(anyhow!("a load panicked"))));
             ensure!(!busy?, "a load ended before the daemon: {ends:?}");
             Ok(())
         })?;

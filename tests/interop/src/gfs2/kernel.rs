@@ -42,12 +42,12 @@ const WORKLOAD_SCRIPT: &str = "mkdir theirs && cd theirs && mkdir many deep spec
 
 /// Returns a shell command that succeeds if the ACL and the quota limit that Plinth set are enforced.
 fn rights() -> String {
-    let stranger = ACL_UID + 1;
+    let other_uid = ACL_UID + 1;
     let write = "dd if=/dev/zero of=ours/special/large bs=256k count=16 conv=fsync";
     format!(
-        "for id in {OWNER_UID} {ACL_UID} {stranger}; do echo u$id:x:$id:$id::/:/bin/sh >> /etc/passwd; echo u$id:x:$id: >> /etc/group; done && \
+        "for id in {OWNER_UID} {ACL_UID} {other_uid}; do echo u$id:x:$id:$id::/:/bin/sh >> /etc/passwd; echo u$id:x:$id: >> /etc/group; done && \
          su u{ACL_UID} -c 'echo friend >> ours/special/owned' && \
-         [[ $(su u{stranger} -c 'cat ours/special/owned' 2>&1) = *denied* ]] && \
+         [[ $(su u{other_uid} -c 'cat ours/special/owned' 2>&1) = *denied* ]] && \
          [[ $(su u{OWNER_UID} -c '{write}' 2>&1) = *'quota exceeded'* ]]"
     )
 }
@@ -56,7 +56,12 @@ fn same(ours: &str, theirs: &str) -> Result<()> {
     let [ours, theirs] = [ours, theirs].map(|text| text.lines().collect::<BTreeSet<_>>());
     let only =
         |one: &BTreeSet<&str>, other| format!("{:#?}", one.difference(other).take(10).collect::<Vec<_>>());
-    ensure!(ours == theirs, "we say {}, and the kernel {}", only(&ours, &theirs), only(&theirs, &ours));
+    ensure!(
+        ours == theirs,
+        "Plinth reports {}, but the kernel reports {}",
+        only(&ours, &theirs),
+        only(&theirs, &ours)
+    );
     Ok(())
 }
 
@@ -65,7 +70,7 @@ fn has_load(directory: &str, synced: usize, run: impl FnOnce(&str) -> Result<Str
     let written = format!("for i in $(seq {synced}); do seq $i $((i * {LINES})); done | md5sum");
     let written = TestCommand::new("sh").args(["-c", &written]).success()?.stdout;
     let read = run(&format!("cd {directory} && cat $(seq {synced}) | md5sum"))?;
-    ensure!(read == written, "the {synced} files that were synced in {directory} are not what was written");
+    ensure!(read == written, "the {synced} synced files in {directory} differ from the data written");
     Ok(())
 }
 
@@ -87,16 +92,16 @@ fn cut_off(mut shell: GuestShell) -> Result<usize> {
     })
 }
 
-fn boot(image: &Image, logs: &Path, machine: &GuestConfig) -> Result<GuestShell> {
+fn boot(image: &Image, logs: &Path, guest_config: &GuestConfig) -> Result<GuestShell> {
     let [get, set] = ["getfattr", "setfattr"].map(|name| find_program(name).context(name));
     let (get, set) = (get?, set?);
     let script = "for m in virtio_blk gfs2; do modprobe $m; done; mkdir /mnt/whole /mnt/cut";
-    GuestShell::boot_with(image, &[("getfattr", &get), ("setfattr", &set)], logs, &[], script, machine)
+    GuestShell::boot_with(image, &[("getfattr", &get), ("setfattr", &set)], logs, &[], script, guest_config)
 }
 
 /// Passes two file systems from Plinth to the kernel and back: one unmounted cleanly, and one after a crash.
 pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result<()> {
-    let patience = Duration::from_secs(90) + Duration::from_millis(20) * entries.try_into()?;
+    let timeout = Duration::from_secs(90) + Duration::from_millis(20) * entries.try_into()?;
     let mut node =
         Node::start(&Programs::locate(Implementation::Ours, scratch)?, &scratch.join("node"), None)?;
     let [whole, cut, copy] = ["whole", "cut", "copy"].map(|name| scratch.join(name));
@@ -104,10 +109,10 @@ pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result
     make(&whole, 120 + entries as u64 / 150, 4096, 1)?;
     let served = DaemonMount::mount(&mut node, &whole)?;
     served.fill("ours", entries)?;
-    let written = served.run(DESCRIBE_TREE_SCRIPT, patience)?;
+    let written = served.run(DESCRIBE_TREE_SCRIPT, timeout)?;
     served.has_counted(&[])?;
     served.unmount()?;
-    clean(&whole).context("after we wrote to it")?;
+    clean(&whole).context("after Plinth wrote to it")?;
 
     make(&cut, 120, 4096, 1)?;
     let served = DaemonMount::mount(&mut node, &cut)?;
@@ -116,23 +121,23 @@ pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result
     // The kernel replays the original's journal, and Plinth replays a copy's.
     std::fs::copy(&cut, &copy)?;
     let served = DaemonMount::mount(&mut node, &copy)?;
-    let replayed = served.run(DESCRIBE_TREE_SCRIPT, patience)?;
+    let replayed = served.run(DESCRIBE_TREE_SCRIPT, timeout)?;
     served.has_counted(&[]).context("after a kill")?;
     served.unmount()?;
 
-    let machine =
-        GuestConfig { kept_disks: vec![whole.clone(), cut.clone()], ..GuestConfig::new(patience * 5) };
-    let mut shell = boot(image, logs, &machine)?;
+    let guest_config =
+        GuestConfig { kept_disks: vec![whole.clone(), cut.clone()], ..GuestConfig::new(timeout * 5) };
+    let mut shell = boot(image, logs, &guest_config)?;
     for (name, device, ours) in [("whole", "vda", written), ("cut", "vdb", replayed)] {
         shell
             .run(&format!("mount -t gfs2 -o {MOUNT_OPTIONS} /dev/{device} /mnt/{name} && cd /mnt/{name}"))?;
-        same(&ours, &shell.run_for(DESCRIBE_TREE_SCRIPT, patience)?)
+        same(&ours, &shell.run_for(DESCRIBE_TREE_SCRIPT, timeout)?)
             .with_context(|| format!("{name}, as the kernel reads it"))?;
     }
     shell.run("dmesg | grep 'vdb.*Replayed [1-9]'").context("the kernel had nothing to replay")?;
     has_load("load", ours_synced, |line| shell.run(line))?;
     shell.run(&format!("cd /mnt/whole && {} && {WORKLOAD_SCRIPT}", rights()))?;
-    let whole_seen = shell.run_for(DESCRIBE_TREE_SCRIPT, patience)?;
+    let whole_seen = shell.run_for(DESCRIBE_TREE_SCRIPT, timeout)?;
     shell.run(&format!("cd /mnt/cut && umount /mnt/whole && {WORKLOAD_SCRIPT}"))?;
     let of_theirs = format!("cd theirs && {DESCRIBE_TREE_SCRIPT}");
     let cut_seen = shell.run(&of_theirs)?;
@@ -141,10 +146,10 @@ pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result
 
     for (disk, line, theirs) in [(&whole, DESCRIBE_TREE_SCRIPT, whole_seen), (&cut, &of_theirs, cut_seen)] {
         let served = DaemonMount::mount(&mut node, disk)?;
-        same(&served.run(line, patience)?, &theirs)
-            .with_context(|| format!("{}, as we read it", disk.display()))?;
+        same(&served.run(line, timeout)?, &theirs)
+            .with_context(|| format!("{}, as Plinth reads it", disk.display()))?;
         if *disk == cut {
-            has_load("their-load", theirs_synced, |line| served.run(line, patience))?;
+            has_load("their-load", theirs_synced, |line| served.run(line, timeout))?;
         }
         // The kernel does not count root's usage.
         served.has_counted(&[0])?;

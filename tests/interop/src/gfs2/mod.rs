@@ -21,10 +21,10 @@ use crate::kernel::image;
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// How many damaged file systems are repaired for the stock fsck.gfs2 to look at; 200 has each sort twice
+    /// Number of corrupted file systems to repair and then check with the stock fsck.gfs2; 200 covers each kind of corruption twice
     #[arg(long, default_value_t = 8)]
     repairs: u64,
-    /// Names in the largest directory that the kernel reads
+    /// Number of entries in the largest directory that the kernel reads
     #[arg(long, default_value_t = kernel::ENTRIES)]
     entries: usize,
 }
@@ -78,7 +78,7 @@ fn clean(image: &Path) -> Result<()> {
 fn ours(scratch: &Path) -> Result<()> {
     let image = scratch.join("ours");
     for (block_bytes, journals) in [(512, 2), (1024, 1), (2048, 5), (4096, 1), (4096, 30)] {
-        let what = || format!("blocks of {block_bytes}, {journals} journals");
+        let what = || format!("block size {block_bytes}, {journals} journals");
         make(&image, 400, block_bytes, journals)?;
         clean(&image).with_context(what)?;
         let mut mount = mounted(&image)?;
@@ -90,7 +90,7 @@ fn ours(scratch: &Path) -> Result<()> {
         mount.grow()?;
         mount.add_journal(8)?;
         mount.close()?;
-        clean(&image).with_context(|| format!("{}, grown, with one journal more", what()))?;
+        clean(&image).with_context(|| format!("{}, grown, with an added journal", what()))?;
     }
     std::fs::remove_file(image)?;
     Ok(())
@@ -113,7 +113,7 @@ fn theirs(scratch: &Path) -> Result<()> {
         let mut mount = mounted(&image)?;
         fill(&mut mount, b"ours", 3000)?;
         mount.close()?;
-        clean(&image).with_context(|| format!("blocks of {block_bytes}"))?;
+        clean(&image).with_context(|| format!("block size {block_bytes}"))?;
     }
     std::fs::remove_file(image)?;
     Ok(())

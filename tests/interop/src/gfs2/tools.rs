@@ -26,7 +26,7 @@ fn difference(line: &str, ours: &Output, stock: &Output) -> Option<String> {
     let first = |output: &Output| output.stderr.lines().next().unwrap_or_default().to_owned();
     if ours.code != stock.code || !first(ours).starts_with(&first(stock)) {
         return Some(format!(
-            "{line}: we end with {:?} {:?}, they with {:?} {:?}",
+            "{line}: Plinth exited with {:?} {:?}, the stock tool with {:?} {:?}",
             ours.code,
             first(ours),
             stock.code,
@@ -34,10 +34,10 @@ fn difference(line: &str, ours: &Output, stock: &Output) -> Option<String> {
         ));
     }
     let lines = |output: &Output| {
-        output.stdout.lines().map(str::to_owned).chain(["(the end)".into()]).collect::<Vec<_>>()
+        output.stdout.lines().map(str::to_owned).chain(["(end of output)".into()]).collect::<Vec<_>>()
     };
     let (ours, stock) = lines(ours).into_iter().zip(lines(stock)).find(|(ours, stock)| ours != stock)?;
-    Some(format!("{line}: we print {ours:?}, they {stock:?}"))
+    Some(format!("{line}: Plinth printed {ours:?}, the stock tool {stock:?}"))
 }
 
 /// Runs the command lines with both tools, each on its own file `image` created by `prepare`.
@@ -116,15 +116,15 @@ pub fn repairs(scratch: &Path, count: u64) -> Result<()> {
         number * (CorruptedImage::SORTS / count.max(1)).max(1)
             + if count < CorruptedImage::SORTS { 4 } else { 0 }
     }) {
-        let mut damage = CorruptedImage::new(seed);
-        FsFixture::export(&mut damage.disk, &image)?;
-        let what = format!("seed {seed}, {}", damage.name);
+        let mut corrupted = CorruptedImage::new(seed);
+        FsFixture::export(&mut corrupted.disk, &image)?;
+        let what = format!("seed {seed}, {}", corrupted.name);
         let ours = run(scratch, true, "fsck.gfs2 -y repaired").with_context(|| what.clone())?;
         let stock = run(scratch, false, "fsck.gfs2 -n -q repaired")?;
         if ours.code != Some(1) || !stock.ok() {
-            let said: Vec<&str> = stock.stderr.lines().chain(stock.stdout.lines()).take(4).collect();
+            let first_lines: Vec<&str> = stock.stderr.lines().chain(stock.stdout.lines()).take(4).collect();
             failures.push(format!(
-                "{what}: ours ends with {:?} {}, the stock one with {:?}: {said:?}",
+                "{what}: Plinth exited with {:?} {}, the stock tool with {:?}: {first_lines:?}",
                 ours.code, ours.stderr, stock.code
             ));
         }

@@ -48,9 +48,9 @@ pub fn same() -> Result<()> {
         ("127.0.0.1:3261", 3261, "public", "eve", "", 1),
         (&tgt, 3260, "tgt", "eve", "", 2),
     ];
-    let mut see = |portal: &str, target: &str, who: &str, account: &str| {
+    let mut see = |portal: &str, target: &str, initiator: &str, account: &str| {
         guest.run_for(
-            &format!("see {portal} {IQN_PREFIX}:{target} {IQN_PREFIX}:{who} {account}"),
+            &format!("see {portal} {IQN_PREFIX}:{target} {IQN_PREFIX}:{initiator} {account}"),
             COMMAND_TIMEOUT,
         )
     };
@@ -61,17 +61,20 @@ pub fn same() -> Result<()> {
         let shown = node.command("tgtadm").args(["--mode", "target", "--op", "show"]).output()?.stdout;
         Ok((shown.matches(IQN_PREFIX).count() >= 3).then_some(()))
     })?;
-    for ((_, port, target, who, account, disks), before) in logins.into_iter().zip(before) {
-        let after = see(&format!("10.0.2.2:{port}"), target, who, account)?;
+    for ((_, port, target, initiator, account, disks), before) in logins.into_iter().zip(before) {
+        let after = see(&format!("10.0.2.2:{port}"), target, initiator, account)?;
         ensure!(
             before.matches("wwid=naa.6").count() == disks,
-            "{who} at {target} is to see {disks} disks:\n{before}"
+            "{initiator} at {target} should see {disks} disks:\n{before}"
         );
-        ensure!(after == before, "{who} at {target} saw\n{before}and sees\n{after}");
-        print!("{who} at {target}:\n{after}");
+        ensure!(after == before, "{initiator} at {target} saw\n{before}and sees\n{after}");
+        print!("{initiator} at {target}:\n{after}");
     }
     let elsewhere = see("10.0.2.2:3260", "public", "eve", "")?;
-    ensure!(elsewhere.starts_with("refused"), "a target is reached at a portal that it has not: {elsewhere}");
+    ensure!(
+        elsewhere.starts_with("refused"),
+        "a target is reachable through a portal that it is not bound to: {elsewhere}"
+    );
     Ok(())
 }
 

@@ -40,7 +40,7 @@ fn import(dir: &Path, files: &[(&str, String)]) -> Result<String> {
         std::fs::write(dir.join(name), text)?;
         run = run.arg(dir.join(name));
     }
-    let said = run.success()?.text();
-    ensure!(!said.contains("SECRET"), "a password is shown:\n{said}");
-    Ok(said)
+    let report = run.success()?.text();
+    ensure!(!report.contains("SECRET"), "the output contains a password:\n{report}");
+    Ok(report)
 }

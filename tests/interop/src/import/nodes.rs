@@ -46,7 +46,7 @@ pub fn service(files: &[(&str, &str)]) -> Result<()> {
     TestCommand::new(our_binary()?).arg("keygen").env("PLINTH_ROOT", dir.path().join("1/root")).success()?;
     std::fs::copy(dir.path().join("1/root/etc/cluster/key"), dir.path().join("2/root/etc/cluster/key"))?;
     let nodes = start(&star, dir.path())?;
-    let has_it = |node: &Node| -> Result<bool> {
+    let has_address = |node: &Node| -> Result<bool> {
         Ok(node
             .command("ip")
             .args(["-o", "address"])
@@ -54,8 +54,8 @@ pub fn service(files: &[(&str, &str)]) -> Result<()> {
             .stdout
             .contains(&format!(" {}/", SERVICE.address())))
     };
-    let up = until(WAIT_TIMEOUT, "the second node alone has the address", || {
-        Ok((has_it(&nodes[1])? && !has_it(&nodes[0])?).then_some(()))
+    let up = until(WAIT_TIMEOUT, "only the second node has the address", || {
+        Ok((has_address(&nodes[1])? && !has_address(&nodes[0])?).then_some(()))
     });
     up.with_context(|| tail(nodes[1].log(), 30))
 }
@@ -75,8 +75,8 @@ pub fn replica() -> Result<()> {
         }
         let (name, text) = sample!("drbd.conf");
         let text = placed(text).replace("/srv/r0.img", &disk.to_string_lossy());
-        let said = star.inside(host, || import(&own, &[(name, text)]))?;
-        ensure!(said.contains("generation 123456789ABCDEF0"), "{said}");
+        let report = star.inside(host, || import(&own, &[(name, text)]))?;
+        ensure!(report.contains("generation 123456789ABCDEF0"), "{report}");
     }
     let nodes = start(&star, dir.path())?;
     let drbdadm = |node: &Node, word: &str| {

@@ -30,7 +30,7 @@ pub enum PeerKind {
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// MiB of patterns to write and compare
+    /// Amount of data to write and compare, in MiB
     #[arg(long, default_value_t = 48, value_parser = clap::value_parser!(u64).range(1..=65536))]
     pub mib: u64,
 }

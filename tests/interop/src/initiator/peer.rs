@@ -71,7 +71,7 @@ impl PeerTarget {
         let bind = ["--mode", "account", "--op", "bind", "--tid", "1", "--user"];
         target.admin(&[&bind[..], &[ACCOUNT.0]].concat())?;
         target.admin(&[&bind[..], &[TARGET_ACCOUNT.0, "--outgoing"]].concat())?;
-        let portal = target.portals().first().context("a portal")?.to_string();
+        let portal = target.portals().first().context("the target has no portal")?.to_string();
         Ok(Self {
             running: PeerProcess::Tgt { target, file, logs: logs.to_owned() },
             named: portal.clone(),
@@ -85,7 +85,7 @@ impl PeerTarget {
             let allocated = std::fs::metadata(file)?.blocks() / 2048;
             ensure!(
                 allocated <= mib,
-                "{allocated} MiB are still allocated to the unit's file, not {mib} at most"
+                "{allocated} MiB of the LUN's file are still allocated, expected at most {mib}"
             );
         }
         Ok(())

@@ -28,14 +28,15 @@ impl PeerFixture {
     }
 
     fn peer(&self) -> Result<&PeerTarget> {
-        self.peer.as_ref().context("the target has ended already")
+        self.peer.as_ref().context("the target has already stopped")
     }
 
     /// Checks that discovery reports the portal and creates a node record.
     pub fn discovery(&self) -> Result<()> {
-        let said = self.node.iscsiadm_ok(&["-m", "discovery", "-t", "sendtargets", "-p", &self.portal])?;
+        let discovered =
+            self.node.iscsiadm_ok(&["-m", "discovery", "-t", "sendtargets", "-p", &self.portal])?;
         let wanted = format!("{},1 {IQN}\n", self.peer()?.named);
-        ensure!(said == wanted, "it says {said:?} instead of {wanted:?}");
+        ensure!(discovered == wanted, "discovery printed {discovered:?}, expected {wanted:?}");
         let nodes = self.node.iscsiadm_ok(&["-m", "node"])?;
         ensure!(nodes == wanted, "the records are {nodes:?} instead of {wanted:?}");
         Ok(())
@@ -66,8 +67,8 @@ impl PeerFixture {
                 output.code,
                 output.text()
             );
-            let words = format!("iscsiadm: initiator reported error ({wanted} - ");
-            ensure!(output.stderr.contains(&words), "no {words:?} in\n{}", output.stderr);
+            let expected = format!("iscsiadm: initiator reported error ({wanted} - ");
+            ensure!(output.stderr.contains(&expected), "no {expected:?} in\n{}", output.stderr);
         }
         let output = self.node.iscsiadm(&["-m", "session"])?;
         ensure!(output.code == Some(21), "there is a session after failed logins: {}", output.text());
@@ -81,17 +82,18 @@ impl PeerFixture {
         for wanted in ["HeaderDigest: ", "DataDigest: "].map(|name| format!("{name}{digest}\n")) {
             ensure!(shown.contains(&wanted), "no {wanted:?} in\n{shown}");
         }
-        all.pop().context("a disk")
+        all.pop().context("no disk is attached")
     }
 
     fn logout(&self, disk: &AttachedDisk) -> Result<()> {
-        let sysfs = Path::new("/sys/class/block").join(disk.device.file_name().context("a device's name")?);
+        let sysfs = Path::new("/sys/class/block")
+            .join(disk.device.file_name().context("the device path has no file name")?);
         // Another test may reuse the loop device immediately, but then it has a new sequence number.
         let sequence = || std::fs::read_to_string(sysfs.join("diskseq")).ok();
         let before = sequence();
         self.node.logout(IQN, &self.portal)?;
         let is_bound = sysfs.join("loop").exists() && sequence() == before;
-        ensure!(!is_bound, "{} is still there after the logout", disk.device.display());
+        ensure!(!is_bound, "{} still exists after the logout", disk.device.display());
         Ok(())
     }
 
@@ -137,7 +139,7 @@ impl PeerFixture {
         self.node.stop()?;
         match self.peer.take() {
             Some(peer) => peer.finish(),
-            None => bail!("the target has ended already"),
+            None => bail!("the target has already stopped"),
         }
     }
 }

@@ -14,17 +14,17 @@ fn read(dir: &Path) -> Result<BTreeMap<String, String>> {
     while let Some(next) = todo.pop() {
         for entry in std::fs::read_dir(&next)? {
             let path = entry?.path();
-            let about = std::fs::symlink_metadata(&path)?;
-            let mode = about.permissions().mode() & 0o7777;
-            let says = if about.is_symlink() {
+            let metadata = std::fs::symlink_metadata(&path)?;
+            let mode = metadata.permissions().mode() & 0o7777;
+            let description = if metadata.is_symlink() {
                 format!("-> {}", std::fs::read_link(&path)?.display())
-            } else if about.is_dir() {
+            } else if metadata.is_dir() {
                 todo.push(path.clone());
-                format!("{mode:o} folder")
+                format!("{mode:o} directory")
             } else {
                 format!("{mode:o} {}", std::fs::read_to_string(&path)?)
             };
-            tree.insert(path.strip_prefix(dir)?.display().to_string(), says);
+            tree.insert(path.strip_prefix(dir)?.display().to_string(), description);
         }
     }
     Ok(tree)

@@ -51,15 +51,15 @@ pub fn iscsid() -> Result<()> {
     let listener = UnixListener::bind_addr(&address)?;
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            if let Err(e) = answer(&mut stream) {
-                eprintln!("the played iscsid: {e}");
+            if let Err(e) = handle_request(&mut stream) {
+                eprintln!("mock iscsid: {e}");
             }
         }
     });
     Ok(())
 }
 
-fn answer(stream: &mut UnixStream) -> std::io::Result<()> {
+fn handle_request(stream: &mut UnixStream) -> std::io::Result<()> {
     let mut request = vec![0; REQUEST_BYTES];
     stream.read_exact(&mut request)?;
     let command = i32::from_ne_bytes([request[0], request[1], request[2], request[3]]);
@@ -120,7 +120,7 @@ impl ControlHandler for MockDaemons {
                 };
                 Err(Failure::new(FailureKind::new(kind), ""))
             }
-            other => Err(Failure::new(Failure::INVALID, format!("{other} is not played"))),
+            other => Err(Failure::new(Failure::INVALID, format!("the mock does not implement {other}"))),
         }
     }
 }

@@ -31,8 +31,8 @@ use crate::target::{Implementation, Programs, Target, TargetOptions, our_binary}
 struct Difference {
     code: i32,
     /// Substrings that must appear in Plinth's combined output.
-    says: &'static [&'static str],
-    why: &'static str,
+    substrings: &'static [&'static str],
+    reason: &'static str,
 }
 
 /// A step of the script.
@@ -96,12 +96,12 @@ fn compare(dir: &Path, verbose: bool) -> Result<()> {
     println!("\nIntended differences:");
     let mut seen = Vec::new();
     for (step, d) in steps.iter().filter_map(|s| Some((s, s.difference.as_ref()?))) {
-        if !seen.contains(&d.why) {
-            println!("  iscsiadm {}\n      {}", step.line, d.why);
-            seen.push(d.why);
+        if !seen.contains(&d.reason) {
+            println!("  iscsiadm {}\n      {}", step.line, d.reason);
+            seen.push(d.reason);
         }
     }
-    println!("\n{same} the same, {intended} differ as intended, {wrong} wrong");
+    println!("\n{same} identical, {intended} differ as intended, {wrong} wrong");
     ensure!(wrong == 0, "{wrong} calls differ from stock iscsiadm");
     stress::together(&stage.binary).context("concurrent updates of one record")
 }
@@ -146,13 +146,13 @@ impl IscsiadmFixture {
             return Ok(None);
         }
         let words: Vec<String> = words(&step.line.replace("$P", &self.port.to_string()));
-        let say = |run: TestCommand| -> Result<CallOutput> {
+        let call = |run: TestCommand| -> Result<CallOutput> {
             let done = run.args(&words).limit(Duration::from_secs(60)).output()?;
             let text = |text: String| if step.sorted { sorted(&text) } else { text };
             Ok(CallOutput { code: done.code, out: text(done.stdout), err: text(done.stderr) })
         };
-        let stock = say(TestCommand::new("iscsiadm"))?;
-        let ours = say(TestCommand::new(&self.binary).arg("iscsiadm").env("PLINTH_ROOT", &self.ours))?;
+        let stock = call(TestCommand::new("iscsiadm"))?;
+        let ours = call(TestCommand::new(&self.binary).arg("iscsiadm").env("PLINTH_ROOT", &self.ours))?;
         if verbose {
             println!("$ iscsiadm {}\nstock: {stock:#?}\nours: {ours:#?}", step.line);
         }
@@ -166,12 +166,12 @@ impl IscsiadmFixture {
         };
         database::replace(&self.ours.join("etc/iscsi"), &self.stock.join("etc/iscsi"))?;
         let text = format!("{}{}", ours.out, ours.err);
-        Ok(match difference.says.iter().find(|part| !text.contains(**part)) {
-            Some(part) => Some(format!("does not say {part:?}\n  ours: {ours:?}")),
+        Ok(match difference.substrings.iter().find(|part| !text.contains(**part)) {
+            Some(part) => Some(format!("the output lacks {part:?}\n  ours: {ours:?}")),
             None if ours.code != Some(difference.code) => {
-                Some(format!("exit code {:?}, {} was to come\n  ours: {ours:?}", ours.code, difference.code))
+                Some(format!("exit code {:?}, expected {}\n  ours: {ours:?}", ours.code, difference.code))
             }
-            None if stock == ours && trees.is_none() => Some("is the same, but was to differ".to_owned()),
+            None if stock == ours && trees.is_none() => Some("is identical, but should differ".to_owned()),
             None => None,
         })
     }

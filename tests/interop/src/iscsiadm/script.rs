@@ -5,30 +5,32 @@ use super::{Difference, Step};
 const TARGET_A: &str = "iqn.2020-01.com.example:a";
 const TARGET_B: &str = "iqn.2020-01.com.example:b";
 
-const DIFF_HELP: &str = "--help names the options of Plinth besides";
-const DIFF_UNKNOWN_MODE: &str = "a mode that does not exist is named as it was written";
-const DIFF_KILL_DAEMON: &str = "the daemon has more than iSCSI sessions in it: iscsiadm does not stop it";
+const DIFF_HELP: &str = "--help also lists Plinth's options";
+const DIFF_UNKNOWN_MODE: &str = "an unknown mode is reported as it was typed";
+const DIFF_KILL_DAEMON: &str = "iscsiadm does not stop the daemon, because it runs more than iSCSI sessions";
 const DIFF_EMPTY_ARGUMENT: &str =
-    "an empty --targetname or --portal (a variable that was not set) is refused; open-iscsi takes it for all";
+    "an empty --targetname or --portal (from an unset variable) is rejected; open-iscsi selects all records";
 const DIFF_INVALID_PORTAL: &str =
-    "a portal that makes no sense is refused; open-iscsi takes it for none, and so for all";
-const DIFF_PATH_ESCAPE: &str = "names that leave the database are refused";
+    "an invalid portal is rejected; open-iscsi ignores it and selects all records";
+const DIFF_PATH_ESCAPE: &str = "names that escape the database directory are rejected";
 const DIFF_INVALID_VALUE: &str =
-    "a value that its key cannot have is refused with what would be right, not cut off or taken for 0";
-const DIFF_VALUE_CASE: &str = "capital letters of a value mean nothing";
+    "an invalid value is rejected with the valid ones, instead of being truncated or read as 0";
+const DIFF_VALUE_CASE: &str = "values are case-insensitive";
 const DIFF_INCOMPLETE_RECORD: &str =
-    "a record without --targetname or --portal is an error, and not exit code 0";
-const DIFF_IFACE_CODE: &str = "an interface that is not changed is an error, and not exit code 0";
-const DIFF_IFACE_TEXT: &str = "that there is no such interface is said without a line of source";
+    "a record without --targetname or --portal is an error, instead of exit code 0";
+const DIFF_IFACE_CODE: &str = "a failed interface update is an error, instead of exit code 0";
+const DIFF_IFACE_TEXT: &str = "a missing interface is reported without a source line number";
 const DIFF_IFACE_DELETE: &str =
-    "the interface that cannot be deleted keeps its nodes; open-iscsi deletes them before it refuses";
-const DIFF_NO_OFFLOAD: &str = "there are no adapters with an iSCSI engine, and no firmware sessions";
-const DIFF_NO_ISNS: &str = "there is no iSNS discovery";
-const DIFF_NO_SYSFS: &str = "no sysfs is named";
-const DIFF_EFFECTIVE_IFACE: &str = "the interface that counts is named";
-const DIFF_BROKEN_RECORD: &str = "a broken record is named with its line; the others are shown and used";
-const DIFF_UNKNOWN_KEY: &str = "keys of a later open-iscsi are kept, and do not make every record unreadable";
-const DIFF_UNREACHABLE_PORTAL: &str = "a portal that cannot be reached is told once, with exit code 4";
+    "an interface that cannot be deleted keeps its node records; open-iscsi deletes them before it fails";
+const DIFF_NO_OFFLOAD: &str = "iSCSI offload adapters and firmware sessions are not supported";
+const DIFF_NO_ISNS: &str = "iSNS discovery is not supported";
+const DIFF_NO_SYSFS: &str = "the error does not mention sysfs";
+const DIFF_EFFECTIVE_IFACE: &str = "the message names the interface that is used";
+const DIFF_BROKEN_RECORD: &str =
+    "a corrupt record is reported with its line number; the other records are still shown and used";
+const DIFF_UNKNOWN_KEY: &str =
+    "keys from a later open-iscsi are preserved, and do not make every record unreadable";
+const DIFF_UNREACHABLE_PORTAL: &str = "an unreachable portal is reported once, with exit code 4";
 const DIFF_PLINTH_KEYS: &str = "node.plinth.* does not exist in open-iscsi";
 const DIFF_JSON: &str = "--json does not exist in open-iscsi";
 
@@ -40,8 +42,13 @@ fn sorted(line: impl Into<String>) -> Step {
     Step { sorted: true, ..same(line) }
 }
 
-fn differs(line: impl Into<String>, code: i32, says: &'static [&'static str], why: &'static str) -> Step {
-    Step { difference: Some(Difference { code, says, why }), ..same(line) }
+fn differs(
+    line: impl Into<String>,
+    code: i32,
+    substrings: &'static [&'static str],
+    reason: &'static str,
+) -> Step {
+    Step { difference: Some(Difference { code, substrings, reason }), ..same(line) }
 }
 
 fn write(file: impl Into<String>, text: impl Into<String>) -> Step {
@@ -119,13 +126,18 @@ fn command_lines() -> Vec<Step> {
     .into();
     steps.extend([
         differs("-h", 0, &["--json", "iscsiadm -k priority"], DIFF_HELP),
-        differs("-k 0", 7, &["sessions are in plinthd"], DIFF_KILL_DAEMON),
+        differs("-k 0", 7, &["the sessions run in plinthd"], DIFF_KILL_DAEMON),
         differs("-m zork", 7, &["mode 'zork' is not yet supported"], DIFF_UNKNOWN_MODE),
-        differs("-m node -T \"\" -o delete", 7, &["--targetname is empty"], DIFF_EMPTY_ARGUMENT),
-        differs("-m node -p \"\" -o delete", 7, &["there is no address"], DIFF_EMPTY_ARGUMENT),
+        differs("-m node -T \"\" -o delete", 7, &["--targetname must not be empty"], DIFF_EMPTY_ARGUMENT),
+        differs("-m node -p \"\" -o delete", 7, &["the address is missing or invalid"], DIFF_EMPTY_ARGUMENT),
         differs("-m node -p [::1 -o delete", 7, &["the bracket is not closed"], DIFF_INVALID_PORTAL),
-        differs("-m node -p 10.0.0.1:x", 7, &["no number from 1 to 65535"], DIFF_INVALID_PORTAL),
-        differs("-m host -C chap -H 0 -o show", 12, &["and no adapters"], DIFF_NO_OFFLOAD),
+        differs(
+            "-m node -p 10.0.0.1:x",
+            7,
+            &["the port must be a number from 1 to 65535"],
+            DIFF_INVALID_PORTAL,
+        ),
+        differs("-m host -C chap -H 0 -o show", 12, &["not offload adapters"], DIFF_NO_OFFLOAD),
         differs("-m discovery -t isns -p 127.0.0.1", 17, &["iSNS service not supported"], DIFF_NO_ISNS),
         differs("-m session -r 7", 22, &["Could not get session info for sid 7"], DIFF_NO_SYSFS),
     ]);
@@ -226,7 +238,7 @@ fn node_records() -> Vec<Step> {
         differs(
             "-m node -o new -T ../../up -p 10.0.0.1,1",
             7,
-            &["\"../../up\" cannot name a record"],
+            &["invalid record name \"../../up\""],
             DIFF_PATH_ESCAPE,
         ),
         same("-m node -o new -T x -p 10.0.0.1,1"),
@@ -234,7 +246,7 @@ fn node_records() -> Vec<Step> {
         differs(
             format!("-m node -o new -T {TARGET_A} -p ../../up,1"),
             7,
-            &["there is no address"],
+            &["the address is missing or invalid"],
             DIFF_PATH_ESCAPE,
         ),
         differs(
@@ -336,16 +348,21 @@ fn bad_node_values() -> Vec<Step> {
     .into();
     steps.push(same(format!("-m node -T {TARGET_A} -o update -n node.startup")));
     let bad: [(&str, &str, &'static [&'static str]); 7] = [
-        ("node.startup", "sometimes", &["manual, automatic or onboot is right"]),
+        ("node.startup", "sometimes", &["expected manual, automatic or onboot"]),
         ("node.session.cmds_max", "many", &["a number from"]),
         ("node.session.queue_depth", "32x", &["a number from"]),
         ("node.session.queue_depth", "99999999999", &["a number from"]),
-        ("node.session.auth.chap_algs", "MD4", &["\"MD4\" is none of them"]),
-        ("node.session.auth.chap_algs", "MD5,MD5", &["MD5 stands there twice"]),
-        ("iface.transport_name", "iser", &["Plinth has software iSCSI, tcp, alone"]),
+        ("node.session.auth.chap_algs", "MD4", &[", got \"MD4\""]),
+        ("node.session.auth.chap_algs", "MD5,MD5", &["MD5 is listed twice"]),
+        ("iface.transport_name", "iser", &["Plinth supports only software iSCSI (tcp)"]),
     ];
-    steps.extend(bad.map(|(key, value, says)| {
-        differs(format!("-m node -T {TARGET_A} -o update -n {key} -v {value}"), 7, says, DIFF_INVALID_VALUE)
+    steps.extend(bad.map(|(key, value, substrings)| {
+        differs(
+            format!("-m node -T {TARGET_A} -o update -n {key} -v {value}"),
+            7,
+            substrings,
+            DIFF_INVALID_VALUE,
+        )
     }));
     steps.push(differs(
         format!("-m node -T {TARGET_A} -o update -n node.session.iscsi.InitialR2T -v no"),
@@ -422,8 +439,8 @@ fn interfaces() -> Vec<Step> {
         same("-m iface -I nope -o update -n iface.mtu -v 9"),
         same("-m iface -I nope -o delete"),
         same("-m iface -o delete"),
-        differs("-m iface -I nope", 6, &["There is no iface nope"], DIFF_IFACE_TEXT),
-        differs("-m iface -I nope -P 1", 6, &["There is no iface nope"], DIFF_IFACE_TEXT),
+        differs("-m iface -I nope", 6, &["iface nope does not exist"], DIFF_IFACE_TEXT),
+        differs("-m iface -I nope -P 1", 6, &["iface nope does not exist"], DIFF_IFACE_TEXT),
         differs(
             "-m iface -I default -o update -n iface.mtu -v 9",
             7,
@@ -641,7 +658,7 @@ fn broken_records() -> Vec<Step> {
         differs(
             "-m node",
             6,
-            &["line 4: node.startup cannot be \"sometimes\"", "eui.0123"],
+            &["line 4: invalid value \"sometimes\" for node.startup", "eui.0123"],
             DIFF_BROKEN_RECORD,
         ),
         write(file.clone(), record("what is this")),

@@ -42,7 +42,7 @@ pub fn together(ours: &Path) -> Result<()> {
             running.push(command.stdin(Stdio::null()).spawn().context("iscsiadm")?);
         }
         for mut child in running {
-            ensure!(child.wait()?.success(), "an update at the same time as others failed");
+            ensure!(child.wait()?.success(), "a concurrent update failed");
         }
         let record = TestCommand::new("iscsiadm").args(["-m", "node", "-T", TARGET]).success()?.stdout;
         for (at, key) in KEYS.iter().enumerate() {
@@ -50,7 +50,7 @@ pub fn together(ours: &Path) -> Result<()> {
             ensure!(record.contains(&line), "{key} lost its value to another update");
         }
     }
-    println!("{} updates by both tools at once: none is lost", 5 * KEYS.len());
+    println!("{} concurrent updates by both tools: none was lost", 5 * KEYS.len());
     Ok(())
 }
 
@@ -66,14 +66,14 @@ pub fn full_disk(ours: &Path, root: &Path) -> Result<()> {
     ensure!(made.ok(), "{}", made.text());
     let before = adm(&select)?.stdout;
     let filled = std::fs::write(database.join("filler"), vec![0; 1 << 20]);
-    ensure!(filled.is_err(), "the disk did not get full");
+    ensure!(filled.is_err(), "the disk did not fill up");
     let refused = adm(&[&select[..], &["-o", "update", "-n", "node.startup", "-v", "automatic"]].concat())?;
     if refused.code != Some(6) || !refused.stderr.contains("No space left on device") {
-        bail!("an update without room ended with {:?}: {}", refused.code, refused.text());
+        bail!("an update on a full disk exited with {:?}: {}", refused.code, refused.text());
     }
-    ensure!(adm(&select)?.stdout == before, "an update without room changed the record");
+    ensure!(adm(&select)?.stdout == before, "an update on a full disk changed the record");
     let left = std::fs::read_dir(&database)?.count();
-    ensure!(left == 3, "an update without room left something behind");
-    println!("a full disk: exit code 6, and the record is what it was");
+    ensure!(left == 3, "an update on a full disk left a file behind");
+    println!("full disk: exit code 6, and the record is unchanged");
     Ok(())
 }

@@ -89,7 +89,7 @@ impl<W: Write> Archive<W> {
     pub fn copy(&mut self, from: &Path, to: &Path) -> Result<()> {
         let metadata = std::fs::metadata(from).with_context(|| format!("cannot read {}", from.display()))?;
         if !metadata.is_file() {
-            bail!("{} is no file (mode {:o})", from.display(), metadata.mode());
+            bail!("{} is not a regular file (mode {:o})", from.display(), metadata.mode());
         }
         let content = std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
         self.file(to, metadata.permissions().mode() & 0o777, &content)
@@ -117,14 +117,17 @@ mod tests {
     fn directories_precede_files_and_archive_is_aligned() {
         let mut archive = Archive::new(Vec::new());
         archive.file(Path::new("/a/b/c"), 0o755, b"hello").expect("written");
-        archive.file(Path::new("a/b/c"), 0o755, b"again").expect("left alone");
+        archive.file(Path::new("a/b/c"), 0o755, b"again").expect("the duplicate is ignored");
         archive.symlink(Path::new("/a/l"), "b/c").expect("written");
         let bytes = archive.finish().expect("finished");
         assert_eq!(bytes.len() % 512, 0);
         let names: Vec<usize> = ["a\0", "a/b\0", "a/b/c\0", "a/l\0", "TRAILER!!!\0"]
             .iter()
             .map(|name| {
-                bytes.windows(name.len()).position(|w| w == name.as_bytes()).expect("the name is there")
+                bytes
+                    .windows(name.len())
+                    .position(|w| w == name.as_bytes())
+                    .expect("the archive contains the name")
             })
             .collect();
         assert!(names.is_sorted(), "{names:?}");

@@ -38,12 +38,12 @@ pub struct GuestConfig {
     /// Whether the job runs as the init process, without any prior setup.
     pub bare: bool,
     /// The guest's maximum lifetime.
-    pub life: Duration,
+    pub lifetime: Duration,
 }
 
 impl GuestConfig {
     /// Returns the default configuration.
-    pub fn new(life: Duration) -> Self {
+    pub fn new(lifetime: Duration) -> Self {
         Self {
             memory_mib: 640,
             forwards: Vec::new(),
@@ -51,7 +51,7 @@ impl GuestConfig {
             disks: Vec::new(),
             kept_disks: Vec::new(),
             bare: false,
-            life,
+            lifetime,
         }
     }
 
@@ -81,9 +81,9 @@ impl Guest {
         dir: &Path,
         values: &[(&str, String)],
         script: &str,
-        machine: &GuestConfig,
+        config: &GuestConfig,
     ) -> Result<Self> {
-        Self::boot_with(image, &[], dir, values, script, machine)
+        Self::boot_with(image, &[], dir, values, script, config)
     }
 
     /// Like [`Self::boot`], but also installs each of `programs` in the guest under its given name.
@@ -93,7 +93,7 @@ impl Guest {
         dir: &Path,
         values: &[(&str, String)],
         script: &str,
-        machine: &GuestConfig,
+        config: &GuestConfig,
     ) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let initramfs = dir.join("initramfs");
@@ -107,7 +107,7 @@ impl Guest {
             "-smp",
             "2",
             "-m",
-            &machine.memory_mib.to_string(),
+            &config.memory_mib.to_string(),
             "-display",
             "none",
             "-serial",
@@ -121,19 +121,19 @@ impl Guest {
             "-device",
             "virtio-rng-pci,rng=rng",
         ]);
-        command.args(["-netdev", &machine.network(), "-device", "virtio-net-pci,netdev=n0"]);
-        for disk in &machine.disks {
+        command.args(["-netdev", &config.network(), "-device", "virtio-net-pci,netdev=n0"]);
+        for disk in &config.disks {
             let disk = disk.to_str().context("a disk's path must be UTF-8")?;
             command.args(["-drive", &format!("file={disk},format=raw,if=virtio,snapshot=on")]);
         }
-        for disk in &machine.kept_disks {
+        for disk in &config.kept_disks {
             let disk = disk.to_str().context("a disk's path must be UTF-8")?;
             command.args(["-drive", &format!("file={disk},format=raw,if=virtio,cache=unsafe,discard=unmap")]);
         }
         // On a busy host, the kernel's timer check fails and the kernel panics.
         let mut line =
             "console=ttyS0 quiet panic=-1 net.ifnames=0 random.trust_cpu=on no_timer_check".to_owned();
-        if machine.bare {
+        if config.bare {
             // The words after the dashes are the init process's arguments.
             line.push_str(" rdinit=/sbin/bash -- /job/script");
         }
@@ -148,7 +148,7 @@ impl Guest {
         if let Some(err) = qemu.0.stderr.take() {
             read_lines(err, log, send);
         }
-        Ok(Self { qemu, lines, console, ends: Instant::now() + machine.life, status: None })
+        Ok(Self { qemu, lines, console, ends: Instant::now() + config.lifetime, status: None })
     }
 
     /// Returns the next console line, or `None` once the console has closed.
@@ -158,39 +158,41 @@ impl Guest {
             let left = until.saturating_duration_since(Instant::now());
             match self.lines.recv_timeout(left.min(INTERRUPT_POLL_INTERVAL)) {
                 Err(RecvTimeoutError::Timeout) if !left.is_zero() => {
-                    ensure!(!interrupt::asked(), "the guest is not waited for: the run is to end");
+                    ensure!(!interrupt::asked(), "interrupted while waiting for the guest");
                 }
-                said => break said,
+                received => break received,
             }
         };
         match line {
             Ok(line) => {
-                if let Some((_, why)) = line.split_once("peer-failed: ") {
-                    bail!("in the guest: {why}\n{}", self.tail());
+                if let Some((_, reason)) = line.split_once("peer-failed: ") {
+                    bail!("in the guest: {reason}\n{}", self.tail());
                 }
                 if let Some((_, status)) = line.split_once("peer-status: ") {
-                    self.status = Some(status.trim().parse().context("the guest's status")?);
+                    self.status = Some(status.trim().parse().context("invalid status from the guest")?);
                 }
                 Ok(Some(line))
             }
             Err(RecvTimeoutError::Disconnected) => Ok(None),
-            Err(RecvTimeoutError::Timeout) => bail!("the guest said nothing more in time\n{}", self.tail()),
+            Err(RecvTimeoutError::Timeout) => {
+                bail!("timed out waiting for output from the guest\n{}", self.tail())
+            }
         }
     }
 
     pub(super) fn tail(&self) -> String {
-        format!("the end of its console:\n{}", tail(&self.console, 25))
+        format!("the end of the guest's console log:\n{}", tail(&self.console, 25))
     }
 
     /// Waits until the script prints `peer-mark: mark`.
     pub fn mark(&mut self, mark: &str, limit: Duration) -> Result<()> {
         let until = Instant::now() + limit;
         while let Some(line) = self.next(until).with_context(|| format!("waiting for mark {mark:?}"))? {
-            if line.split_once("peer-mark: ").is_some_and(|(_, said)| said.trim() == mark) {
+            if line.split_once("peer-mark: ").is_some_and(|(_, received)| received.trim() == mark) {
                 return Ok(());
             }
         }
-        bail!("the guest ended before mark {mark:?}\n{}", self.tail())
+        bail!("the guest stopped before mark {mark:?}\n{}", self.tail())
     }
 
     /// Sends `word` to the script.
@@ -207,8 +209,8 @@ impl Guest {
         while self.status.is_none() && self.next(until)?.is_some() {}
         match self.status {
             Some(0) => Ok(()),
-            Some(status) => bail!("the guest's script ended with status {status}\n{}", self.tail()),
-            None => bail!("the guest ended without a status\n{}", self.tail()),
+            Some(status) => bail!("the guest's script exited with status {status}\n{}", self.tail()),
+            None => bail!("the guest stopped without a status\n{}", self.tail()),
         }
     }
 }

@@ -182,7 +182,7 @@ fn fetch_kernel(work: &Path) -> Result<(PathBuf, String)> {
         Some(package) => package,
         None => {
             apt::update()?;
-            depends()?.context("apt knows no linux-image-amd64; this round needs Debian's kernel")?
+            depends()?.context("apt does not list linux-image-amd64; this round needs Debian's kernel")?
         }
     };
     let download = || {

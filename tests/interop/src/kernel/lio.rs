@@ -35,12 +35,12 @@ pub struct Lio {
 
 impl Lio {
     /// Boots a guest, whose console goes to `logs`, and waits until its target listens.
-    pub fn start(image: &Image, logs: &Path, config: &LioConfig<'_>, life: Duration) -> Result<Self> {
+    pub fn start(image: &Image, logs: &Path, config: &LioConfig<'_>, lifetime: Duration) -> Result<Self> {
         let portal = free_port();
-        let machine = GuestConfig {
+        let guest_config = GuestConfig {
             memory_mib: 640 + (config.size_bytes >> 20) * 5 / 4,
             forwards: vec![(portal.port(), ISCSI_PORT)],
-            ..GuestConfig::new(life)
+            ..GuestConfig::new(lifetime)
         };
         let values = [
             ("iqn", config.iqn.to_owned()),
@@ -50,7 +50,7 @@ impl Lio {
             ("target_user", config.target_account.0.to_owned()),
             ("target_secret", config.target_account.1.to_owned()),
         ];
-        let mut guest = Guest::boot(image, logs, &values, include_str!("../../guest/lio.sh"), &machine)?;
+        let mut guest = Guest::boot(image, logs, &values, include_str!("../../guest/lio.sh"), &guest_config)?;
         guest.mark("listening", BOOT_TIMEOUT)?;
         Ok(Self { guest, portal })
     }

@@ -128,7 +128,7 @@ mod tests {
         assert_eq!(&got, b"hello");
         relay.cut();
         assert_eq!(near.read(&mut got).unwrap_or(0), 0);
-        let refused = TcpStream::connect((Ipv4Addr::LOCALHOST, relay.port())).expect_err("it is cut");
+        let refused = TcpStream::connect((Ipv4Addr::LOCALHOST, relay.port())).expect_err("the relay is cut");
         assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
         relay.mend().expect("mended");
         let mut again = TcpStream::connect((Ipv4Addr::LOCALHOST, relay.port())).expect("connected");

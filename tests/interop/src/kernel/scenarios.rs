@@ -110,7 +110,7 @@ impl ScenarioEnv {
             guest.mark("one path", STEP_TIMEOUT)?;
             guest.mark("wrote", STEP_TIMEOUT)?;
             relay.mend()?;
-            guest.say("mended")?;
+            guest.say("restored")?;
             guest.mark("both paths", STEP_TIMEOUT)?;
         }
         guest.finish()?;
@@ -144,9 +144,10 @@ impl ScenarioEnv {
     /// Checks that softdog resets the guest if the daemon is frozen, but not if it is healthy or has exited cleanly.
     pub fn watchdog(&self) -> Result<()> {
         let (plinth, logs) = (crate::target::our_binary()?, self.logs.join("watchdog"));
-        let machine = GuestConfig { memory_mib: 1024, ..GuestConfig::new(ATTACH_TIMEOUT) };
+        let guest_config = GuestConfig { memory_mib: 1024, ..GuestConfig::new(ATTACH_TIMEOUT) };
         let script = include_str!("../../guest/watchdog.sh");
-        let mut guest = Guest::boot_with(&self.image, &[("plinth", &plinth)], &logs, &[], script, &machine)?;
+        let mut guest =
+            Guest::boot_with(&self.image, &[("plinth", &plinth)], &logs, &[], script, &guest_config)?;
         guest.mark("frozen", ATTACH_TIMEOUT)?;
         let until = std::time::Instant::now() + STEP_TIMEOUT;
         while let Some(line) = guest.next(until)? {
@@ -154,7 +155,7 @@ impl ScenarioEnv {
                 return Ok(());
             }
         }
-        anyhow::bail!("the guest ended without a reset by softdog\n{}", guest.tail())
+        anyhow::bail!("the guest stopped without a reset by softdog\n{}", guest.tail())
     }
 }
 
@@ -166,7 +167,7 @@ fn attach_tests() -> Result<PathBuf> {
         let (_, rest) = line.split_once("\"executable\":\"")?;
         Some(PathBuf::from(rest.split_once('"')?.0))
     });
-    path.context("cargo did not say where the attacher's tests are")
+    path.context("cargo did not report the path of the attach tests")
 }
 
 /// Checks the LUN's backing file with the host's e2fsck.

@@ -24,9 +24,9 @@ impl GuestShell {
         logs: &Path,
         values: &[(&str, String)],
         script: &str,
-        machine: &GuestConfig,
+        config: &GuestConfig,
     ) -> Result<Self> {
-        Self::boot_with(image, &[], logs, values, script, machine)
+        Self::boot_with(image, &[], logs, values, script, config)
     }
 
     /// Like `boot`, but also installs each of `programs` in the guest under its given name.
@@ -36,10 +36,10 @@ impl GuestShell {
         logs: &Path,
         values: &[(&str, String)],
         script: &str,
-        machine: &GuestConfig,
+        config: &GuestConfig,
     ) -> Result<Self> {
         let script = format!("{script}\n{}", include_str!("../../guest/shell.sh"));
-        let mut guest = Guest::boot_with(image, programs, logs, values, &script, machine)?;
+        let mut guest = Guest::boot_with(image, programs, logs, values, &script, config)?;
         guest.mark("ready", BOOT_TIMEOUT)?;
         Ok(Self(guest))
     }
@@ -51,20 +51,20 @@ impl GuestShell {
 
     /// Like `run`, but with the timeout `limit`.
     pub fn run_for(&mut self, line: &str, limit: Duration) -> Result<String> {
-        ensure!(!line.contains('\n'), "one line at a time: {line:?}");
+        ensure!(!line.contains('\n'), "a command must be a single line: {line:?}");
         self.0.say(line)?;
         let until = Instant::now() + limit;
-        let mut said = String::new();
-        while let Some(heard) = self.0.next(until).with_context(|| format!("in the guest: {line}"))? {
-            if let Some((_, text)) = heard.split_once("peer-said: ") {
-                said.push_str(text);
-                said.push('\n');
+        let mut output = String::new();
+        while let Some(received) = self.0.next(until).with_context(|| format!("in the guest: {line}"))? {
+            if let Some((_, text)) = received.split_once("peer-said: ") {
+                output.push_str(text);
+                output.push('\n');
             }
-            if let Some((_, code)) = heard.split_once("peer-mark: over ") {
-                ensure!(code.trim() == "0", "in the guest: {line}: status {code}: {said}");
-                return Ok(said);
+            if let Some((_, code)) = received.split_once("peer-mark: over ") {
+                ensure!(code.trim() == "0", "in the guest: {line}: status {code}: {output}");
+                return Ok(output);
             }
         }
-        bail!("the guest ended during: {line}\n{}", self.0.tail())
+        bail!("the guest stopped during: {line}\n{}", self.0.tail())
     }
 }

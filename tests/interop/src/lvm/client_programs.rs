@@ -251,26 +251,31 @@ fn call(rig: &LvmFixture, node: &Node, line: &str, expected: &[&str]) -> Result<
         named.fold(text.to_owned(), |text, (at, device)| text.replace(&format!("P{at}"), &device.path))
     };
     let words: Vec<String> = line.split_whitespace().map(with_devices).collect();
-    let (program, arguments) = words.split_first().context("an empty line")?;
+    let (program, arguments) = words.split_first().context("empty command line")?;
     let command = if program == "plinth" { node.plinth(&[])? } else { node.command(program) };
-    let said = command.args(arguments).env("LC_ALL", "C").output()?;
+    let result = command.args(arguments).env("LC_ALL", "C").output()?;
     let is_refused = expected.first().is_some_and(|first| first.starts_with('!'));
-    ensure!(said.code == Some(if is_refused { 5 } else { 0 }), "exit code {:?}: {}", said.code, said.text());
+    ensure!(
+        result.code == Some(if is_refused { 5 } else { 0 }),
+        "exit code {:?}: {}",
+        result.code,
+        result.text()
+    );
     // lvm2 prints these warnings too.
     let is_usual =
         |line: &str| line.contains("not zeroed") || line.contains("TEST MODE") || line.contains("Sum of all");
-    ensure!(is_refused || said.stderr.lines().all(is_usual), "it complains: {}", said.stderr);
+    ensure!(is_refused || result.stderr.lines().all(is_usual), "unexpected warnings: {}", result.stderr);
     for (number, words) in expected.iter().enumerate() {
         let words = with_devices(words.trim_start_matches('!'));
-        let text = if is_refused { &said.stderr } else { &said.stdout };
+        let text = if is_refused { &result.stderr } else { &result.stdout };
         // If the first expected string is indented like a report line, it must be at the start of the output.
-        let is_there = if number == 0 && words.starts_with("  ") {
+        let is_found = if number == 0 && words.starts_with("  ") {
             text.starts_with(&words)
         } else {
             text.contains(&words)
         };
-        ensure!(is_there, "{words:?} is expected:\n{text}");
+        ensure!(is_found, "expected {words:?}:\n{text}");
     }
-    ensure!(!expected.is_empty() || said.stdout.is_empty(), "nothing is expected:\n{}", said.stdout);
+    ensure!(!expected.is_empty() || result.stdout.is_empty(), "expected no output:\n{}", result.stdout);
     Ok(())
 }

@@ -48,15 +48,15 @@ pub fn ours(rig: &LvmFixture, binary: &Path, words: &[String]) -> Result<Output>
 /// Splits a line into words as a shell does, and substitutes the rig's device paths.
 pub fn words(rig: &LvmFixture, line: &str) -> Vec<String> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
-    for letter in line.chars() {
-        match (quote, letter) {
-            (Some(open), letter) if letter == open => quote = None,
+    for character in line.chars() {
+        match (quote, character) {
+            (Some(open), character) if character == open => quote = None,
             (None, '"' | '\'') => {
-                quote = Some(letter);
+                quote = Some(character);
                 word.get_or_insert_default();
             }
             (None, ' ') => words.extend(word.take()),
-            _ => word.get_or_insert_default().push(letter),
+            _ => word.get_or_insert_default().push(character),
         }
     }
     words.extend(word);
@@ -86,7 +86,7 @@ fn plain(rig: &LvmFixture, text: &str) -> String {
     text.lines().filter(is_kernel).map(words).collect::<Vec<_>>().join("\n")
 }
 
-fn said(rig: &LvmFixture, output: &Output) -> (Option<i32>, String, String) {
+fn normalized(rig: &LvmFixture, output: &Output) -> (Option<i32>, String, String) {
     let errors = plain(rig, &output.stderr);
     // Move this warning to the end, because its position depends on when lvm2 releases a group.
     let (last, mut errors): (Vec<&str>, Vec<&str>) =
@@ -108,15 +108,15 @@ fn changes(lines: &str) -> Result<()> {
     let (theirs, own) = (LvmFixture::new(&SIZES)?, LvmFixture::new(&SIZES)?);
     let mut count = 0;
     for line in lines.lines().filter(|line| !line.is_empty()) {
-        let lvm2 = said(&theirs, &theirs.run(&words(&theirs, line))?);
-        let plinth = said(&own, &ours(&own, &binary, &without_kernel(&own, line))?);
+        let lvm2 = normalized(&theirs, &theirs.run(&words(&theirs, line))?);
+        let plinth = normalized(&own, &ours(&own, &binary, &without_kernel(&own, line))?);
         ensure!(lvm2 == plinth, "{line}:\nlvm2 {lvm2:#?}\nours {plinth:#?}");
         // Use lvm2 to read the devices of both.
         let left = [&theirs, &own]
-            .map(|rig| Ok::<_, anyhow::Error>(said(rig, &rig.run(&words(rig, STATE_REPORT))?)));
+            .map(|rig| Ok::<_, anyhow::Error>(normalized(rig, &rig.run(&words(rig, STATE_REPORT))?)));
         let [lvm2, plinth] = left;
         let (lvm2, plinth) = (lvm2?, plinth?);
-        ensure!(lvm2 == plinth, "{line}: what is left\nlvm2 {lvm2:#?}\nours {plinth:#?}");
+        ensure!(lvm2 == plinth, "{line}: the resulting metadata differs\nlvm2 {lvm2:#?}\nours {plinth:#?}");
         count += 1;
     }
     println!("       {count} command lines");
@@ -135,7 +135,7 @@ fn reports(lines: &str) -> Result<()> {
         let lvm2 = rig.run(&words(&rig, line))?;
         let plinth = ours(&rig, &binary, &without_kernel(&rig, line))?;
         // Compare exactly, including the column widths.
-        let kept = |output: &Output| {
+        let comparable = |output: &Output| {
             let is_kernel = |line: &&str| !NO_DM_MESSAGES.iter().any(|words| line.contains(words));
             (
                 output.code,
@@ -143,7 +143,7 @@ fn reports(lines: &str) -> Result<()> {
                 output.stderr.lines().filter(is_kernel).collect::<Vec<_>>().join("\n"),
             )
         };
-        let (lvm2, plinth) = (kept(&lvm2), kept(&plinth));
+        let (lvm2, plinth) = (comparable(&lvm2), comparable(&plinth));
         ensure!(
             lvm2 == plinth,
             "{line}:\nlvm2 {} {}\n{}ours {} {}\n{}",

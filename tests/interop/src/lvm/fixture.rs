@@ -46,7 +46,7 @@ pub struct Device {
 impl Drop for Device {
     fn drop(&mut self) {
         if let Err(error) = TestCommand::new("losetup").args(["-d", &self.node]).success() {
-            eprintln!("{} is left: {error:#}", self.path);
+            eprintln!("cannot detach {}: {error:#}", self.path);
         }
     }
 }
@@ -56,8 +56,8 @@ impl Device {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(image)?;
         let bytes = 1 << 20;
         file.set_len(bytes)?;
-        let said = TestCommand::new("losetup").args(["--show", "-f"]).arg(image).success()?;
-        let node = said.stdout.trim().to_owned();
+        let result = TestCommand::new("losetup").args(["--show", "-f"]).arg(image).success()?;
+        let node = result.stdout.trim().to_owned();
         Ok(Device { path: node.clone(), node, image: file, bytes })
     }
 
@@ -95,21 +95,21 @@ impl LvmFixture {
     /// Creates devices of these sizes in MiB. They are in memory if possible, because Plinth's commands skip a device that is
     /// blocked on a busy disk.
     pub fn new(sizes: &[u64]) -> Result<LvmFixture> {
-        let mut folder = tempfile::Builder::new();
-        let folder = folder.prefix("plinth-lvm-");
-        LvmFixture::at(folder.tempdir_in("/dev/shm").or_else(|_| folder.tempdir())?, sizes)
+        let mut directory = tempfile::Builder::new();
+        let directory = directory.prefix("plinth-lvm-");
+        LvmFixture::at(directory.tempdir_in("/dev/shm").or_else(|_| directory.tempdir())?, sizes)
     }
 
     /// Like `new`, but commands scan only a directory of symlinks to the devices. Scanning /dev takes half of their run time.
     pub fn linked(sizes: &[u64]) -> Result<LvmFixture> {
         let mut rig = LvmFixture::new(sizes)?;
-        let folder = rig.path("links");
-        std::fs::create_dir(&folder)?;
+        let directory = rig.path("links");
+        std::fs::create_dir(&directory)?;
         for (number, device) in rig.devices.iter_mut().enumerate() {
-            device.path = format!("{}/{number}", folder.display());
+            device.path = format!("{}/{number}", directory.display());
             std::os::unix::fs::symlink(&device.node, &device.path)?;
         }
-        rig.configure(&format!("scan=[\"{}\"] sysfs_scan=0", folder.display()))?;
+        rig.configure(&format!("scan=[\"{}\"] sysfs_scan=0", directory.display()))?;
         Ok(rig)
     }
 
@@ -158,8 +158,8 @@ impl LvmFixture {
 
     /// Runs an lvm2 command whose arguments may contain spaces.
     pub fn run(&self, words: &[String]) -> Result<Output> {
-        ensure!(!interrupt::asked(), "the run is to end");
-        let (command, words) = words.split_first().context("an empty line")?;
+        ensure!(!interrupt::asked(), "interrupted");
+        let (command, words) = words.split_first().context("empty command line")?;
         let run = TestCommand::new("lvm").args([command, "--driverloaded", "n"]).args(words);
         let run = run.env("LVM_SYSTEM_DIR", self.dir.path()).env("TZ", "UTC");
         run.env("LVM_SUPPRESS_FD_WARNINGS", "1").env("DM_DISABLE_UDEV", "1").output()
@@ -167,20 +167,20 @@ impl LvmFixture {
 
     /// Runs an lvm2 command line, which must succeed without unexpected warnings.
     pub fn quiet(&self, line: &str) -> Result<String> {
-        let said = self.lvm(line)?;
-        let trouble: Vec<&str> = said
+        let result = self.lvm(line)?;
+        let warnings: Vec<&str> = result
             .stderr
             .lines()
             .filter(|line| !IGNORED_WARNINGS.iter().any(|usual| line.contains(usual)))
             .collect();
         ensure!(
-            said.ok() && trouble.is_empty(),
+            result.ok() && warnings.is_empty(),
             "{line}: {:?}\n{}{}",
-            said.code,
-            trouble.join("\n"),
-            said.stdout
+            result.code,
+            warnings.join("\n"),
+            result.stdout
         );
-        Ok(said.stdout)
+        Ok(result.stdout)
     }
 
     /// Returns the directory of the rig's configuration.
@@ -204,14 +204,18 @@ impl LvmFixture {
         for (device, pv) in self.devices.iter().zip(&found) {
             let Some(pv) = pv else { continue };
             let sector = device.read(pv.label.sector * 512, 512)?;
-            ensure!(pv.label.encode()[..] == sector[..], "the label of {} comes out otherwise", device.path);
+            ensure!(
+                pv.label.encode()[..] == sector[..],
+                "the label of {} changes when it is re-encoded",
+                device.path
+            );
             for area in &pv.areas {
                 let header =
                     area.header.clone().map_err(|error| anyhow::anyhow!("{}: {error}", device.path))?;
                 let sector = device.read(area.area.offset, 512)?;
                 ensure!(
                     header.encode(&area.area)[..] == sector[..],
-                    "the header of {} comes out otherwise",
+                    "the header of {} changes when it is re-encoded",
                     device.path
                 );
             }
@@ -219,13 +223,16 @@ impl LvmFixture {
         let mut survey = AssembledGroups::of(&found);
         ensure!(survey.lost.is_empty(), "{:?}", survey.lost);
         let (Some(group), true) = (survey.groups.pop(), survey.groups.is_empty()) else {
-            bail!("no group, or several")
+            bail!("expected exactly one volume group")
         };
         ensure!(group.findings.is_empty(), "{:?}", group.findings);
         let again = group.group.print(&group.made, TextFormat::Disk);
         if again != *group.text {
             let differs = |(one, other): &(&str, &str)| one != other;
-            bail!("the text comes out otherwise: {:?}", group.text.lines().zip(again.lines()).find(differs));
+            bail!(
+                "the metadata text changes when it is re-encoded: {:?}",
+                group.text.lines().zip(again.lines()).find(differs)
+            );
         }
         Ok(group)
     }

@@ -58,7 +58,7 @@ fn pvcreate() -> Result<()> {
         ("--bootloaderareasize 1m", PvLayout { bootloader_bytes: 1 << 20, ..usual }),
     ] {
         rig.quiet(&format!("pvcreate -ff -y {options} {}", device.path))?;
-        let found = rig.scan()?.remove(0).context("a PV")?;
+        let found = rig.scan()?.remove(0).context("no PV found")?;
         let ours = Label::plan(found.label.uuid, device.bytes, &plan)?;
         ensure!(ours == found.label, "{options}: lvm2 has {:#?}, ours is {ours:#?}", found.label);
         if plan.copies == 0 {
@@ -69,26 +69,23 @@ fn pvcreate() -> Result<()> {
         let theirs = rig.quiet("vgs --noheadings -o vg_extent_count vgx")?;
         let pv = NewPv::of(&ours, &device.path);
         let mut random = SeededRandom::new(1);
-        let mut occasion = ChangeContext::new(&mut random, 1, "node1");
-        let wish = CreateGroup { extent_size: 128, ..CreateGroup::new("vgx") };
-        let count = create_group(&wish, &[pv], &mut occasion)?.pvs[0].pe_count;
+        let mut ctx = ChangeContext::new(&mut random, 1, "node1");
+        let request = CreateGroup { extent_size: 128, ..CreateGroup::new("vgx") };
+        let count = create_group(&request, &[pv], &mut ctx)?.pvs[0].pe_count;
         ensure!(extents(&theirs)? == count, "{options}: lvm2 has {theirs} extents, ours would be {count}");
         rig.quiet("vgremove -y vgx")?;
     }
     Ok(())
 }
 
-fn every_kind(group: &VolumeGroup, occasion: &mut ChangeContext<'_>) -> Result<VolumeGroup> {
+fn every_kind(group: &VolumeGroup, ctx: &mut ChangeContext<'_>) -> Result<VolumeGroup> {
     let choice = PvSelection::all(group);
     let named =
         |name, layout| CreateLv { name: Some(name), layout, ..CreateLv::linear(group, SizeSpec::Extents(6)) };
-    let mut next = create(group, &named("lin", LvLayout::LINEAR), occasion)?;
-    next = create(&next, &named("str", LvLayout::Striped { stripes: 2, stripe_size: 128 }), occasion)?;
-    next = create(
-        &next,
-        &named("r1", LvLayout::Raid1 { images: 2, region_size: None, is_synced: false }),
-        occasion,
-    )?;
+    let mut next = create(group, &named("lin", LvLayout::LINEAR), ctx)?;
+    next = create(&next, &named("str", LvLayout::Striped { stripes: 2, stripe_size: 128 }), ctx)?;
+    next =
+        create(&next, &named("r1", LvLayout::Raid1 { images: 2, region_size: None, is_synced: false }), ctx)?;
     let snapshot = CreateSnapshot {
         name: Some("snap"),
         origin: "lin",
@@ -97,7 +94,7 @@ fn every_kind(group: &VolumeGroup, occasion: &mut ChangeContext<'_>) -> Result<V
         choice: choice.clone(),
         is_read_only: false,
     };
-    next = create_snapshot(&next, &snapshot, occasion)?;
+    next = create_snapshot(&next, &snapshot, ctx)?;
     let pool = CreatePool {
         name: Some("pool"),
         size: SizeSpec::Extents(10),
@@ -107,33 +104,33 @@ fn every_kind(group: &VolumeGroup, occasion: &mut ChangeContext<'_>) -> Result<V
         zero_new_blocks: true,
         choice,
     };
-    next = create_pool(&next, &pool, occasion)?;
+    next = create_pool(&next, &pool, ctx)?;
     let thin =
         CreateThin { name: Some("thin1"), pool: "pool", content: ThinSource::New(SizeSpec::Extents(4)) };
-    next = create_thin(&next, &thin, occasion)?;
+    next = create_thin(&next, &thin, ctx)?;
     next = told(&next, "pool")?;
     let again = CreateThin { name: Some("thin2"), pool: "pool", content: ThinSource::Snapshot("thin1") };
-    Ok(create_thin(&next, &again, occasion)?)
+    Ok(create_thin(&next, &again, ctx)?)
 }
 
 /// Builds a group with LVs of every type, in memory.
 pub fn every_group(name: &str, pvs: &[NewPv]) -> Result<VolumeGroup> {
     let mut random = SeededRandom::new(1);
-    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
-    let empty = create_group(&CreateGroup::new(name), pvs, &mut occasion)?;
-    every_kind(&empty, &mut occasion)
+    let mut ctx = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let empty = create_group(&CreateGroup::new(name), pvs, &mut ctx)?;
+    every_kind(&empty, &mut ctx)
 }
 
 fn ours() -> Result<()> {
     let rig = LvmFixture::new(&[64, 64, 64])?;
     let mut random = SeededRandom::new(1);
     let pvs = new_pvs(&rig, &mut random, &PvLayout::default())?;
-    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
-    let wish = CreateGroup { extent_size: 2048, ..CreateGroup::new("vgx") };
-    let empty = create_group(&wish, &pvs, &mut occasion)?;
+    let mut ctx = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let request = CreateGroup { extent_size: 2048, ..CreateGroup::new("vgx") };
+    let empty = create_group(&request, &pvs, &mut ctx)?;
     rig.commit(&empty)?;
     rig.check("vgx")?;
-    let full = every_kind(&empty, &mut occasion)?;
+    let full = every_kind(&empty, &mut ctx)?;
     rig.commit(&full)?;
     rig.check("vgx")?;
     same_letters(&rig, &full)?;
@@ -170,11 +167,12 @@ fn same_letters(rig: &LvmFixture, group: &VolumeGroup) -> Result<()> {
     let letters = LvAttributes::of(group);
     let listed = rig.quiet(&format!("lvs --noheadings -a -o lv_name,lv_attr {}", group.name))?;
     for line in listed.lines() {
-        let (name, said) = line.trim().split_once(' ').context("a name and letters")?;
-        let lv =
-            group.lv(name.trim_matches(['[', ']'])).with_context(|| format!("{name} is not in our group"))?;
+        let (name, reported) = line.trim().split_once(' ').context("expected a name and attributes")?;
+        let lv = group
+            .lv(name.trim_matches(['[', ']']))
+            .with_context(|| format!("{name} is not in Plinth's group"))?;
         let ours = letters.lv(lv, LvRuntimeState::UNKNOWN);
-        ensure!(ours == said.trim(), "{name} has {said}, ours are {ours}");
+        ensure!(ours == reported.trim(), "lvm2 reports {reported} for {name}, Plinth {ours}");
     }
     let of_group = rig.quiet(&format!("vgs --noheadings -o vg_attr {}", group.name))?;
     ensure!(of_group.trim() == attributes::group(group), "the group has {of_group}");
@@ -189,12 +187,12 @@ fn same_backup(rig: &LvmFixture, group: &VolumeGroup) -> Result<()> {
     rig.quiet(&format!("vgcfgbackup -f {} {}", path.display(), group.name))?;
     let text = std::fs::read_to_string(path)?;
     let (read, made) = VolumeGroup::parse(&text)?;
-    ensure!(read == *group, "the backup has another group");
+    ensure!(read == *group, "the backup describes a different group");
     let again = read.print(&made, TextFormat::Backup(LocalTime::default()));
     let differs = |(one, other): &(&str, &str)| one != other;
     ensure!(
         again == text,
-        "the backup comes out otherwise: {:?}",
+        "the backup changes when it is printed again: {:?}",
         text.lines().zip(again.lines()).find(differs)
     );
     Ok(())
@@ -205,15 +203,15 @@ fn under_way() -> Result<()> {
     let rig = LvmFixture::new(&[64, 64, 64])?;
     let mut random = SeededRandom::new(2);
     let pvs = new_pvs(&rig, &mut random, &PvLayout::default())?;
-    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
-    let wish = CreateGroup { extent_size: 2048, ..CreateGroup::new("vgx") };
-    let full = every_kind(&create_group(&wish, &pvs, &mut occasion)?, &mut occasion)?;
+    let mut ctx = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let request = CreateGroup { extent_size: 2048, ..CreateGroup::new("vgx") };
+    let full = every_kind(&create_group(&request, &pvs, &mut ctx)?, &mut ctx)?;
     let whole = |pv: usize| (pv, std::iter::once(0..full.pvs[pv].pe_count).collect());
     let choice = PvSelection::all(&full);
     let moving = PvMoveRequest { from: whole(0), lv: None, choice: choice.clone(), allocation: None };
-    let moving = begin(&full, &moving, &mut occasion)?;
+    let moving = begin(&full, &moving, &mut ctx)?;
     let merging = convert::merge_snapshot(&full, "snap")?;
-    let filling = convert::add_image(&full, "r1", &choice, &mut occasion)?;
+    let filling = convert::add_image(&full, "r1", &choice, &mut ctx)?;
     let states = [moving.clone(), finish(&moving, "pvmove0")?, abort(&moving, "pvmove0")?, merging, filling];
     for (seqno, state) in (1..).zip(states) {
         let state = VolumeGroup { seqno, ..state };
@@ -232,11 +230,11 @@ fn many() -> Result<()> {
     let mut random = SeededRandom::new(3);
     let pvs =
         new_pvs(&rig, &mut random, &PvLayout { metadata_bytes: (2 << 20) - 4096, ..PvLayout::default() })?;
-    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
-    let wish = CreateGroup { extent_size: 128, ..CreateGroup::new("vgx") };
-    let mut group = create_group(&wish, &pvs, &mut occasion)?;
+    let mut ctx = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let request = CreateGroup { extent_size: 128, ..CreateGroup::new("vgx") };
+    let mut group = create_group(&request, &pvs, &mut ctx)?;
     for number in 1..=2000 {
-        group = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(1 + number % 3)), &mut occasion)?;
+        group = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(1 + number % 3)), &mut ctx)?;
         if number % 400 == 0 {
             rig.commit(&group)?;
         }
@@ -258,32 +256,32 @@ fn cut_off() -> Result<()> {
     let rig = LvmFixture::new(&[20, 20])?;
     let mut random = SeededRandom::new(4);
     let pvs = new_pvs(&rig, &mut random, &PvLayout { copies: 2, ..PvLayout::default() })?;
-    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let mut ctx = ChangeContext::new(&mut random, 1_800_000_000, "node1");
     let mut group =
-        create_group(&CreateGroup { extent_size: 128, ..CreateGroup::new("vgx") }, &pvs, &mut occasion)?;
+        create_group(&CreateGroup { extent_size: 128, ..CreateGroup::new("vgx") }, &pvs, &mut ctx)?;
     rig.commit(&group)?;
     let (mut old, mut new) = (0, 0);
     for steps in 0..3 {
         for subset in 0u32..16 {
-            let next = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(1)), &mut occasion)?;
+            let next = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(1)), &mut ctx)?;
             let mut commit = rig.begin(&next)?;
             for _ in 0..steps {
                 commit.next_step().iter().try_for_each(|write| rig.write(write))?;
             }
             let cut = commit.next_step();
-            let there = cut.iter().enumerate().filter(|(i, _)| subset & (1 << i) != 0);
-            there.map(|(_, write)| write).try_for_each(|write| rig.write(write))?;
+            let persisted = cut.iter().enumerate().filter(|(i, _)| subset & (1 << i) != 0);
+            persisted.map(|(_, write)| write).try_for_each(|write| rig.write(write))?;
             let survey = AssembledGroups::of(&rig.scan()?);
             let found = survey.groups.first().context("no group")?;
             *(if found.group == next { &mut new } else { &mut old }) += 1;
             ensure!(found.group == next || found.group == group, "neither old nor new");
             // lvm2 may warn that the copies differ.
-            let said = rig.lvm("vgs --noheadings -o vg_seqno vgx")?;
+            let reported = rig.lvm("vgs --noheadings -o vg_seqno vgx")?;
             let seqno = found.group.seqno.to_string();
             ensure!(
-                said.ok() && said.stdout.trim() == seqno,
+                reported.ok() && reported.stdout.trim() == seqno,
                 "{steps} {subset:04b}: {seqno} and {}",
-                said.text()
+                reported.text()
             );
             group = found.group.clone();
             if subset % 2 == 0 {
@@ -304,30 +302,37 @@ fn away() -> Result<()> {
     let mut rig = LvmFixture::new(&[20, 20, 20, 20])?;
     let mut random = SeededRandom::new(5);
     let pvs = new_pvs(&rig, &mut random, &PvLayout::default())?;
-    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let mut ctx = ChangeContext::new(&mut random, 1_800_000_000, "node1");
     let mut group =
-        create_group(&CreateGroup { extent_size: 2048, ..CreateGroup::new("vgx") }, &pvs, &mut occasion)?;
+        create_group(&CreateGroup { extent_size: 2048, ..CreateGroup::new("vgx") }, &pvs, &mut ctx)?;
     for (name, on, stripes) in [("here", 0..1, 1), ("there", 1..2, 1), ("both", 0..2, 2), ("last", 2..3, 1)] {
         let on: Vec<&str> = pvs[on].iter().map(|pv| pv.device.as_str()).collect();
         let (choice, layout) =
             (PvSelection::parse(&group, &on)?, LvLayout::Striped { stripes, stripe_size: 128 });
-        let wish =
+        let request =
             CreateLv { name: Some(name), choice, layout, ..CreateLv::linear(&group, SizeSpec::Extents(4)) };
-        group = create(&group, &wish, &mut occasion)?;
+        group = create(&group, &request, &mut ctx)?;
     }
     rig.commit(&group)?;
     // Dropping the device also detaches its loop device.
     rig.devices.remove(1);
     group.pvs[1].flags.set(&Flags::MISSING, true);
-    let said = rig.lvm("vgreduce --removemissing vgx")?;
-    let refusal = remove_missing(&group, false).err().context("we take something away")?.to_string();
-    let same = refusal.lines().take(2).all(|line| said.stderr.contains(line));
-    ensure!(!said.ok() && same, "lvm2 says {}, we say {refusal}", said.text());
-    ensure!(rig.group()?.group.lvs == group.lvs, "lvm2 took something away");
+    let reported = rig.lvm("vgreduce --removemissing vgx")?;
+    let refusal = remove_missing(&group, false)
+        .err()
+        .context("Plinth did not refuse to remove the missing PV")?
+        .to_string();
+    let same = refusal.lines().take(2).all(|line| reported.stderr.contains(line));
+    ensure!(!reported.ok() && same, "lvm2 reports {}, Plinth reports {refusal}", reported.text());
+    ensure!(rig.group()?.group.lvs == group.lvs, "lvm2 removed or changed LVs");
     let ours = remove_missing(&group, true)?;
-    let said = rig.lvm("vgreduce --removemissing --force vgx")?;
+    let reported = rig.lvm("vgreduce --removemissing --force vgx")?;
     let theirs = rig.group()?.group;
-    ensure!(said.ok() && VolumeGroup { seqno: theirs.seqno, ..ours } == theirs, "{}{theirs:#?}", said.text());
+    ensure!(
+        reported.ok() && VolumeGroup { seqno: theirs.seqno, ..ours } == theirs,
+        "{}{theirs:#?}",
+        reported.text()
+    );
     rig.check("vgx")
 }
 
@@ -337,16 +342,16 @@ fn full_area() -> Result<()> {
     let mut random = SeededRandom::new(6);
     let plan = PvLayout { metadata_bytes: 32 << 10, alignment: 4096, ..PvLayout::default() };
     let pvs = new_pvs(&rig, &mut random, &plan)?;
-    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let mut ctx = ChangeContext::new(&mut random, 1_800_000_000, "node1");
     let mut group =
-        create_group(&CreateGroup { extent_size: 128, ..CreateGroup::new("vgx") }, &pvs, &mut occasion)?;
+        create_group(&CreateGroup { extent_size: 128, ..CreateGroup::new("vgx") }, &pvs, &mut ctx)?;
     rig.commit(&group)?;
     loop {
-        let next = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(1)), &mut occasion)?;
+        let next = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(1)), &mut ctx)?;
         match rig.begin(&next) {
             Ok(_) => rig.commit(&next)?,
             Err(error) => {
-                ensure!(error.to_string().contains("has room for"), "{error}");
+                ensure!(error.to_string().contains("metadata too large"), "{error}");
                 break;
             }
         }
@@ -365,28 +370,27 @@ fn guarded() -> Result<()> {
     let rig = LvmFixture::new(&[20])?;
     let mut random = SeededRandom::new(7);
     let pvs = new_pvs(&rig, &mut random, &PvLayout::default())?;
-    let mut occasion = ChangeContext::new(&mut random, 1_800_000_000, "node1");
-    let empty =
-        create_group(&CreateGroup { extent_size: 2048, ..CreateGroup::new("vgx") }, &pvs, &mut occasion)?;
-    let plain = create(&empty, &CreateLv::linear(&empty, SizeSpec::Extents(2)), &mut occasion)?;
+    let mut ctx = ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let empty = create_group(&CreateGroup { extent_size: 2048, ..CreateGroup::new("vgx") }, &pvs, &mut ctx)?;
+    let plain = create(&empty, &CreateLv::linear(&empty, SizeSpec::Extents(2)), &mut ctx)?;
     rig.commit(&plain)?;
     let locked = set_lock(&plain, Some(("dlm", "1.0.0:alpha")))?;
     rig.commit(&locked)?;
-    let said = rig.lvm("vgs --shared --noheadings -o vg_attr,lock_type,lock_args vgx")?;
-    ensure!(said.stdout.split_whitespace().eq(["wz--ns", "dlm", "1.0.0:alpha"]), "{}", said.text());
+    let reported = rig.lvm("vgs --shared --noheadings -o vg_attr,lock_type,lock_args vgx")?;
+    ensure!(reported.stdout.split_whitespace().eq(["wz--ns", "dlm", "1.0.0:alpha"]), "{}", reported.text());
     ensure!(attributes::group(&locked) == "wz--ns" && rig.group()?.group == locked);
     let one = set_system_id(&set_lock(&locked, None)?, Some("other"))?;
     rig.commit(&one)?;
-    let said = rig.lvm("lvs --foreign --noheadings -o lv_attr,vg_systemid vgx")?;
+    let reported = rig.lvm("lvs --foreign --noheadings -o lv_attr,vg_systemid vgx")?;
     let letters = LvAttributes::of(&one).lv(&one.lvs[0], LvRuntimeState::UNKNOWN);
-    ensure!(said.stdout.split_whitespace().eq([letters.as_str(), "other"]), "{}", said.text());
+    ensure!(reported.stdout.split_whitespace().eq([letters.as_str(), "other"]), "{}", reported.text());
     ensure!(rig.group()?.text.contains("flags = [\"WRITE_LOCKED\"]"), "{}", rig.group()?.text);
     rig.commit(&set_system_id(&one, None)?)?;
     rig.check("vgx")?;
     let clustered = set_clustered(&rig.group()?.group, true)?;
     rig.commit(&clustered)?;
     ensure!(rig.group()?.group == clustered && attributes::group(&clustered) == "wz--nc");
-    let said = rig.lvm("vgs vgx")?;
-    ensure!(!said.ok() && said.stderr.contains("clustered"), "{}", said.text());
+    let reported = rig.lvm("vgs vgx")?;
+    ensure!(!reported.ok() && reported.stderr.contains("clustered"), "{}", reported.text());
     Ok(())
 }

@@ -13,8 +13,8 @@ pub fn register<'a>(round: &mut CaseGroup<'_, 'a>, args: &'a Args) {
 }
 
 fn does(twin: &mut Twin, is_ours: bool, line: &str) -> Result<()> {
-    let said = if is_ours { twin.ours(line) } else { twin.lvm2(line)? };
-    ensure!(said.ok(), "{line}: {}", said.trouble.join("\n"));
+    let result = if is_ours { twin.ours(line) } else { twin.lvm2(line)? };
+    ensure!(result.ok(), "{line}: {}", result.trouble.join("\n"));
     Ok(())
 }
 

@@ -28,22 +28,22 @@ use crate::case_group::CaseGroup;
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// Changes of each sequence that both make
+    /// Number of random changes in each sequence
     #[arg(long, default_value_t = 60)]
     changes: usize,
-    /// Of the first sequence; the next ones have the numbers after it
+    /// Seed of the first sequence; the following sequences use consecutive seeds
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// So many sequences
+    /// Number of sequences of random changes
     #[arg(long, default_value_t = 4)]
     sequences: u64,
-    /// So many random sequences of command lines that both run in turns
+    /// Number of random command sequences that both tools run in turns
     #[arg(long, default_value_t = 40)]
     runs: u64,
-    /// Lines of each of them
+    /// Number of commands in each command sequence
     #[arg(long, default_value_t = 12)]
     lines: usize,
-    /// LVs of the groups that one makes and the other one changes
+    /// Number of LVs in the groups that one tool creates and the other changes
     #[arg(long, default_value_t = 300)]
     volumes: u32,
 }

@@ -56,8 +56,8 @@ impl CrashedDevices {
                 && found.findings.iter().any(|finding| matches!(finding.what, AreaFault::Stale { .. }))
         };
         for found in survey.groups.iter().filter(has_two_names) {
-            let said = self.twin.ours(&format!("vgck --updatemetadata {}", found.group.name));
-            ensure!(said.ok(), "we cannot put it right: {}", said.trouble.join("\n"));
+            let result = self.twin.ours(&format!("vgck --updatemetadata {}", found.group.name));
+            ensure!(result.ok(), "Plinth cannot repair the group: {}", result.trouble.join("\n"));
         }
         let mut found: Vec<&VolumeGroup> = survey.groups.iter().map(|found| &found.group).collect();
         found.sort_by_key(|group| &group.name);
@@ -68,7 +68,7 @@ impl CrashedDevices {
         listed.sort();
         let row = |group: &VolumeGroup| format!("{};{};{};0", group.name, group.seqno, group.pvs.len());
         let found_rows: Vec<String> = found.iter().copied().map(row).collect();
-        ensure!(listed == found_rows, "lvm2 finds {listed:?}, and we {found_rows:?}");
+        ensure!(listed == found_rows, "lvm2 finds {listed:?}, but Plinth finds {found_rows:?}");
         for group in &found {
             let name = &group.name;
             if group.flags.has(&Flags::EXPORTED) {
@@ -82,8 +82,12 @@ impl CrashedDevices {
             self.does(&format!("vgchange --addtag next {name}"))?;
         }
         for line in ["vgck", "vgs", "lvs -a", "pvs --segments"] {
-            let said = self.twin.lvm2(line)?;
-            ensure!(said.ok() && said.trouble.is_empty(), "then {line} says {}", said.trouble.join("\n"));
+            let result = self.twin.lvm2(line)?;
+            ensure!(
+                result.ok() && result.trouble.is_empty(),
+                "afterwards, {line} reports {}",
+                result.trouble.join("\n")
+            );
         }
         // Clear the devices, because `images` does not include lvm2's writes.
         self.twin.clear()?;
@@ -92,27 +96,27 @@ impl CrashedDevices {
     }
 
     fn does(&mut self, line: &str) -> Result<()> {
-        let said = self.twin.lvm2(line)?;
-        ensure!(said.ok(), "{line}: {}", said.trouble.join("\n"));
+        let result = self.twin.lvm2(line)?;
+        ensure!(result.ok(), "{line}: {}", result.trouble.join("\n"));
         Ok(())
     }
 }
 
 fn all() -> Result<()> {
-    let machine = SimHost::new(DISKS, DISK_MIB << 20);
-    let first = machine.after(machine.blank(), COMMON_SETUP);
-    let mut found = CrashedDevices { twin: Twin::new(&[DISK_MIB; DISKS])?, images: machine.blank() };
+    let host = SimHost::new(DISKS, DISK_MIB << 20);
+    let first = host.after(host.blank(), COMMON_SETUP);
+    let mut found = CrashedDevices { twin: Twin::new(&[DISK_MIB; DISKS])?, images: host.blank() };
     let mut random = SeededRandom::new(1);
     let (mut cuts, mut faults) = (0, Vec::new());
     for case in COMMAND_CASES {
-        ensure!(!interrupt::asked(), "it was to end, after {cuts} cuts: {}", faults.join("\n"));
-        let disks = case.disks(&machine, &first);
-        let ran = machine.run(&disks, case.line);
+        ensure!(!interrupt::asked(), "interrupted after {cuts} cuts: {}", faults.join("\n"));
+        let disks = case.disks(&host, &first);
+        let ran = host.run(&disks, case.line);
         if ran.code != 0 {
             faults.push(format!("{}: {}", case.line, ran.said));
             continue;
         }
-        let old = groups(&machine.look(&disks));
+        let old = groups(&host.look(&disks));
         let mut fault = None;
         power_cuts(&disks, &ran.events, &mut random, |number, left, images| {
             // Alternate between the two kinds of cut, because the lvm2 checks are slow.
@@ -124,9 +128,9 @@ fn all() -> Result<()> {
             if fault.is_some() || !is_chosen {
                 return;
             }
-            let now = machine.look(images).survey;
-            let went = found.put(images).and_then(|()| found.go_on(&old, &now));
-            fault = went.with_context(|| format!("write {number}, {left:?}")).err();
+            let now = host.look(images).survey;
+            let recovered = found.put(images).and_then(|()| found.go_on(&old, &now));
+            fault = recovered.with_context(|| format!("write {number}, {left:?}")).err();
             cuts += 1;
         });
         faults.extend(fault.map(|fault| shown(case, &fault)));

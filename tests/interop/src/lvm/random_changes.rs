@@ -56,7 +56,7 @@ fn some_pvs(random: &mut SeededRandom, group: &VolumeGroup) -> Vec<String> {
                 let start = random.below(u64::from(pv.pe_count) - 2);
                 let end = start + random.below(u64::from(pv.pe_count) - start);
                 let written = write!(argument, ":{start}-{end}");
-                debug_assert!(written.is_ok(), "a string takes all");
+                debug_assert!(written.is_ok(), "writing to a string cannot fail");
             }
             let at = random.below(pvs.len() as u64 + 1) as usize;
             pvs.insert(at, argument);
@@ -78,16 +78,16 @@ fn step(random: &mut SeededRandom, vg: &VolumeGroup, number: usize) -> Step {
     let is_added = random.below(4) > 0;
     let pvs = pvs.join(" ");
     let mut other = SeededRandom::new(number as u64);
-    let mut occasion = ChangeContext::new(&mut other, 1_800_000_000, "node1");
+    let mut ctx = ChangeContext::new(&mut other, 1_800_000_000, "node1");
     match (random.below(12), lv) {
         (0..=3, _) | (_, None) => {
             let name = format!("lv{number}");
             let is_free = random.below(12) == 0;
             let size = if is_free { SizeSpec::PercentFree(100) } else { SizeSpec::Extents(count) };
-            let words = if is_free { "100%FREE".to_owned() } else { count.to_string() };
+            let text = if is_free { "100%FREE".to_owned() } else { count.to_string() };
             let change = chosen.and_then(|choice| {
                 let layout = LvLayout::Striped { stripes, stripe_size: 128 };
-                let wish = CreateLv {
+                let request = CreateLv {
                     name: Some(&name),
                     size,
                     layout,
@@ -95,18 +95,18 @@ fn step(random: &mut SeededRandom, vg: &VolumeGroup, number: usize) -> Step {
                     allocation,
                     ..CreateLv::linear(vg, size)
                 };
-                create(vg, &wish, &mut occasion)
+                create(vg, &request, &mut ctx)
             });
             Step {
-                line: format!("lvcreate -an -Zn -Wn -y -n {name} -l {words} {striped} {alloc} vgx {pvs}"),
+                line: format!("lvcreate -an -Zn -Wn -y -n {name} -l {text} {striped} {alloc} vgx {pvs}"),
                 change,
             }
         }
         (4..=6, Some(lv)) => {
             let change = chosen.and_then(|choice| {
                 let size = SizeSpec::Extents(count);
-                let wish = ExtendLv { name: &lv, size, is_added, stripes: None, choice, allocation };
-                extend(vg, &wish, &mut occasion)
+                let request = ExtendLv { name: &lv, size, is_added, stripes: None, choice, allocation };
+                extend(vg, &request, &mut ctx)
             });
             let sign = if is_added { "+" } else { "" };
             Step { line: format!("lvextend -l {sign}{count} {alloc} vgx/{lv} {pvs}"), change }
@@ -168,8 +168,8 @@ fn alike(mut ours: VolumeGroup, theirs: &VolumeGroup) -> VolumeGroup {
             ours.dev_size = theirs.dev_size;
         }
     }
-    let place = |lv: &LogicalVolume| theirs.lvs.iter().position(|other| other.name == lv.name);
-    ours.lvs.sort_by_key(place);
+    let index = |lv: &LogicalVolume| theirs.lvs.iter().position(|other| other.name == lv.name);
+    ours.lvs.sort_by_key(index);
     ours
 }
 
@@ -191,14 +191,18 @@ fn sequence(seed: u64, changes: usize) -> Result<()> {
         {
             rig.commit(next)?;
             rig.check("vgx").with_context(context)?;
-            ensure!(rig.group()?.group == *next, "{}: it is not what we wrote", context());
+            ensure!(
+                rig.group()?.group == *next,
+                "{}: the group differs from the one that Plinth wrote",
+                context()
+            );
             made += 1;
             continue;
         }
-        let said = rig.lvm(&line)?;
+        let result = rig.lvm(&line)?;
         let theirs = rig.group().with_context(context)?.group;
         match change {
-            Ok(ours) if said.ok() => {
+            Ok(ours) if result.ok() => {
                 made += 1;
                 // Ignore the seqno, because some lvm2 commands commit without a change, or commit twice.
                 let ours = VolumeGroup { seqno: theirs.seqno, ..alike(ours, &theirs) };
@@ -211,20 +215,20 @@ fn sequence(seed: u64, changes: usize) -> Result<()> {
                     bail!("{}: {line:?}\nfree {:#?}\n{}", context(), places(&before), group.join("\n"));
                 }
             }
-            Err(refusal) if !said.ok() => {
-                let words = refusal.to_string();
+            Err(refusal) if !result.ok() => {
+                let text = refusal.to_string();
                 // lvm2 rejects a name that looks like an option before it reads the group.
-                let is_same = line.ends_with(" -x") || words.lines().all(|line| said.stderr.contains(line));
-                ensure!(is_same, "{}: lvm2 says {}, we say {words}", context(), said.stderr);
+                let is_same = line.ends_with(" -x") || text.lines().all(|line| result.stderr.contains(line));
+                ensure!(is_same, "{}: lvm2 reports {}, Plinth reports {text}", context(), result.stderr);
                 refused += 1;
             }
-            Ok(_) => bail!("{}: lvm2 refuses: {}\n{:#?}", context(), said.stderr, places(&before)),
+            Ok(_) => bail!("{}: lvm2 refuses: {}\n{:#?}", context(), result.stderr, places(&before)),
             Err(refusal) => {
-                bail!("{}: we refuse: {refusal}\n{}{:#?}", context(), said.text(), places(&before))
+                bail!("{}: Plinth refuses: {refusal}\n{}{:#?}", context(), result.text(), places(&before))
             }
         }
     }
-    println!("       {made} made, {refused} refused by both");
+    println!("       {made} applied, {refused} refused by both");
     Ok(())
 }
 

@@ -58,31 +58,28 @@ fn all(seeds: &[u64], args: &Args) -> Result<()> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from) * THREADS;
     std::thread::scope(|scope| -> Result<()> {
         let running: Vec<_> = (0..threads.min(seeds.len())).map(|_| scope.spawn(one)).collect();
-        let lost = |_| Err(anyhow::anyhow!("a thread panicked"));
-        running.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(lost))
+        let panicked = |_| Err(anyhow::anyhow!("a thread panicked"));
+        running.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(panicked))
     })?;
     let [done, made, refused] = [done, made, refused].map(AtomicU64::into_inner);
-    println!(
-        "       {done} of {} without a fault: {made} lines made, {refused} refused by both",
-        seeds.len()
-    );
+    println!("       {done} of {} passed: {made} commands applied, {refused} refused by both", seeds.len());
     let faults = faults.into_inner().unwrap_or_else(PoisonError::into_inner);
     ensure!(faults.is_empty(), "{}", faults.join("\n\n"));
-    ensure!(!interrupt::asked(), "it was to end");
+    ensure!(!interrupt::asked(), "interrupted");
     Ok(())
 }
 
 fn sequence(twins: &mut Twins, seed: u64, lines: usize) -> Result<(u64, u64)> {
     twins.clear()?;
     let mut random = SeededRandom::new(seed);
-    let (mut steps, mut came) = (Vec::new(), Vec::new());
+    let (mut steps, mut outcomes) = (Vec::new(), Vec::new());
     let fault = loop {
-        let report_peer_lost = came.last() == Some(&StepOutcome::Apart);
-        if steps.len() == lines || report_peer_lost {
-            match if report_peer_lost { Ok(()) } else { twins.check() } {
+        let has_diverged = outcomes.last() == Some(&StepOutcome::Apart);
+        if steps.len() == lines || has_diverged {
+            match if has_diverged { Ok(()) } else { twins.check() } {
                 Ok(()) => {
-                    let made = came.iter().filter(|came| **came == StepOutcome::Made).count();
-                    return Ok((made as u64, (came.len() - made) as u64));
+                    let made = outcomes.iter().filter(|outcome| **outcome == StepOutcome::Made).count();
+                    return Ok((made as u64, (outcomes.len() - made) as u64));
                 }
                 Err(fault) => break fault,
             }
@@ -90,7 +87,7 @@ fn sequence(twins: &mut Twins, seed: u64, lines: usize) -> Result<(u64, u64)> {
         let step = ExistingObjects::of(&twins.0[0])?.step(&mut random, steps.len());
         steps.push(step);
         match twins.step(&steps[steps.len() - 1]) {
-            Ok(what) => came.push(what),
+            Ok(what) => outcomes.push(what),
             Err(fault) => break fault,
         }
     };
@@ -155,15 +152,15 @@ impl ExistingObjects {
         if number == 0 {
             return Step { line: format!("vgcreate -y -s {size} va P0 P1 P2"), who };
         }
-        let mut dice = ArgumentPicker { scene: self, random };
-        let line = match dice.below(40) {
-            0..=9 => dice.create(),
-            10..=14 => dice.resize(),
-            15..=17 => format!("lvremove -f {}", dice.volume()),
-            18 => format!("lvrename {} {}", dice.volume(), dice.name()),
-            19..=21 => dice.change(),
-            22..=31 => dice.group_line(size),
-            _ => return Step { line: dice.of_ours(), who: ToolAssignment::Ours },
+        let mut picker = ArgumentPicker { scene: self, random };
+        let line = match picker.below(40) {
+            0..=9 => picker.create(),
+            10..=14 => picker.resize(),
+            15..=17 => format!("lvremove -f {}", picker.volume()),
+            18 => format!("lvrename {} {}", picker.volume(), picker.name()),
+            19..=21 => picker.change(),
+            22..=31 => picker.group_line(size),
+            _ => return Step { line: picker.of_ours(), who: ToolAssignment::Ours },
         };
         Step { line, who }
     }

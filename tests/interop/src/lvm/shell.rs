@@ -68,12 +68,12 @@ impl LvmShell {
         command.env("HOME", &dir);
         // Use a separate process group, so that a signal to the test stops lvm2 only by closing its input.
         command.process_group(0);
-        let mut child = command.env("TZ", "UTC").env("LC_ALL", "C").spawn().context("start lvm")?;
-        let (input, output) = (child.stdin.take(), child.stdout.take().context("its output")?);
-        let (tell, lines) = channel();
+        let mut child = command.env("TZ", "UTC").env("LC_ALL", "C").spawn().context("cannot start lvm")?;
+        let (input, output) = (child.stdin.take(), child.stdout.take().context("lvm has no output pipe")?);
+        let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
-                if tell.send(line).is_err() {
+                if sender.send(line).is_err() {
                     return;
                 }
             }
@@ -83,24 +83,25 @@ impl LvmShell {
 
     /// Runs a command line with `--driverloaded n`, which ignores active volumes.
     pub fn run(&mut self, line: &str) -> Result<LvmOutput> {
-        ensure!(!interrupt::asked(), "the run is to end");
+        ensure!(!interrupt::asked(), "interrupted");
         let (command, rest) = line.split_once(' ').unwrap_or((line, ""));
-        let input = self.input.as_mut().context("it has ended")?;
+        let input = self.input.as_mut().context("the lvm shell has exited")?;
         input.write_all(format!("{command} --driverloaded n {rest}\n{END_MARKER}\n").as_bytes())?;
-        let (mark, mut said) = (format!("No such command '{END_MARKER}'"), Vec::new());
+        let (mark, mut printed) = (format!("No such command '{END_MARKER}'"), Vec::new());
         loop {
             let next = self.lines.recv_timeout(COMMAND_TIMEOUT);
-            let next = next.with_context(|| format!("{line}: lvm2 says no more after {said:#?}"))?;
+            let next =
+                next.with_context(|| format!("{line}: no further output from lvm2 after {printed:#?}"))?;
             if next.contains(&mark) {
                 break;
             }
-            said.push(next);
+            printed.push(next);
         }
         // Consume the marker's exit code too.
-        self.lines.recv_timeout(COMMAND_TIMEOUT).context("lvm2 says no more")?;
+        self.lines.recv_timeout(COMMAND_TIMEOUT).context("no further output from lvm2")?;
         // Remove the heading of the marker's log.
-        said.truncate(said.len().saturating_sub(3));
-        Ok(read(&said))
+        printed.truncate(printed.len().saturating_sub(3));
+        Ok(read(&printed))
     }
 }
 
@@ -110,33 +111,33 @@ fn read(lines: &[String]) -> LvmOutput {
     let (report, log) = lines.split_at(log);
     // Skip the title and its underline. Some commands print no title.
     let title = report.iter().position(|line| line.trim().starts_with("===")).map_or(0, |line| line + 1);
-    let is_trouble = |line: &&String| line.contains("WARNING") || line.contains("unrecognized option");
+    let is_warning = |line: &&String| line.contains("WARNING") || line.contains("unrecognized option");
     let rows = report[title..].iter().filter(|row| !row.trim().is_empty()).cloned().collect();
-    let trouble = report.iter().filter(is_trouble).cloned().collect();
-    let mut said = LvmOutput { trouble, rows, ..LvmOutput::default() };
+    let trouble = report.iter().filter(is_warning).cloned().collect();
+    let mut printed = LvmOutput { trouble, rows, ..LvmOutput::default() };
     for row in log.iter().skip(3) {
         let mut words = row.trim().splitn(2, ' ');
         let (kind, rest) = (words.next().unwrap_or_default(), words.next().unwrap_or_default().trim());
         let (code, words) = rest.split_once(' ').unwrap_or((rest, ""));
         match kind {
-            "status" => said.code = code.parse().map_or(5, |code: i32| if code == 1 { 0 } else { code }),
+            "status" => printed.code = code.parse().map_or(5, |code: i32| if code == 1 { 0 } else { code }),
             "print" => {}
             _ if IGNORED_WARNINGS.iter().any(|usual| row.contains(usual)) => {}
-            _ => said.trouble.push(words.trim().to_owned()),
+            _ => printed.trouble.push(words.trim().to_owned()),
         }
     }
-    if said.trouble.iter().any(|words| words.starts_with("Error during parsing")) {
+    if printed.trouble.iter().any(|words| words.starts_with("Error during parsing")) {
         // After a parse error, the logged codes belong to the previous command.
-        said.code = 3;
+        printed.code = 3;
     }
-    said
+    printed
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn said(text: &str) -> LvmOutput {
+    fn parse(text: &str) -> LvmOutput {
         read(&text.lines().map(str::to_owned).collect::<Vec<_>>())
     }
 
@@ -144,12 +145,12 @@ mod tests {
     fn rows_errors_and_exit_codes_are_parsed() {
         let report = "  Logical Volume\n  ==============\n  l1;4\n  l7;8\n  \n  Command Log\n  ===========\n  LogType RetCode Msg\n  \
                       warn          0 WARNING: Activation disabled. No\n  status        1 success\n";
-        let report = said(report);
+        let report = parse(report);
         assert_eq!((report.code, report.rows.len(), report.trouble.len()), (0, 2, 0), "{report:?}");
         let refused = "  Command Log\n  ===========\n  LogType RetCode Msg\n  error         0 No room\n  status        5 failure\n";
-        let refused = said(refused);
+        let refused = parse(refused);
         assert_eq!((refused.code, &refused.trouble[..]), (5, &["No room".to_owned()][..]));
-        let stray = said(
+        let stray = parse(
             "lvs: unrecognized option\n  Command Log\n  ===========\n  LogType RetCode Msg\n  error         0 Error during parsing of command line.\n  status        1 success\n",
         );
         assert_eq!((stray.code, stray.trouble.len()), (3, 2));

@@ -121,8 +121,8 @@ impl Twin {
             let line = format!("{report} --noheadings --separator ; --units s");
             let theirs = self.lvm2(&line)?;
             let ours = self.ours(&line.replacen(' ', " --driverloaded n ", 1));
-            ensure!(theirs.trouble.is_empty(), "lvm2 complains: {}", theirs.trouble.join("\n"));
-            ensure!(ours.trouble.is_empty(), "we complain: {}", ours.trouble.join("\n"));
+            ensure!(theirs.trouble.is_empty(), "lvm2 warns: {}", theirs.trouble.join("\n"));
+            ensure!(ours.trouble.is_empty(), "Plinth warns: {}", ours.trouble.join("\n"));
             let (theirs, ours) = (self.plain(theirs.rows), self.plain(ours.rows));
             ensure!(theirs == ours, "reports differ: {}", difference(&theirs, &ours));
             all.extend(theirs);
@@ -165,16 +165,20 @@ impl Twin {
         });
         let lines: Vec<String> = dumps.chain(["vgck".to_owned(), "vgs".to_owned()]).collect();
         for line in lines {
-            let said = self.lvm2(&line)?;
+            let result = self.lvm2(&line)?;
             ensure!(
-                said.ok() && said.trouble.is_empty(),
-                "lvm2 complains of {line}: {}",
-                said.trouble.join("\n")
+                result.ok() && result.trouble.is_empty(),
+                "lvm2 reports a problem for {line}: {}",
+                result.trouble.join("\n")
             );
         }
         let survey = AssembledGroups::of(&self.rig.scan()?);
         let findings: Vec<_> = survey.groups.iter().flat_map(|group| &group.findings).collect();
-        ensure!(findings.is_empty() && survey.lost.is_empty(), "we complain: {findings:?} {:?}", survey.lost);
+        ensure!(
+            findings.is_empty() && survey.lost.is_empty(),
+            "Plinth warns: {findings:?} {:?}",
+            survey.lost
+        );
         Ok(())
     }
 }
@@ -212,8 +216,8 @@ impl Twins {
         } else {
             theirs.lvm2(&step.line)?
         };
-        let is_kernel = |said: &LvmOutput| {
-            said.trouble.iter().any(|words| NO_DM_ERRORS.iter().any(|kernel| words.contains(kernel)))
+        let is_kernel = |result: &LvmOutput| {
+            result.trouble.iter().any(|words| NO_DM_ERRORS.iter().any(|kernel| words.contains(kernel)))
         };
         let lvm2 = if !lvm2.ok() && ours.ok() && is_kernel(&lvm2) { theirs.ours(&step.line) } else { lvm2 };
         // If a percentage is one extent less than the total of a RAID's images, lvm2 treats it as the size of each image.
@@ -223,22 +227,22 @@ impl Twins {
             step.line.contains('%')
                 && own.groups().iter().flat_map(|group| &group.lvs).filter(is_named).any(is_raid)
         };
-        let is_meant = |words: &String| {
+        let is_intended = |words: &String| {
             INTENDED_REJECTIONS.iter().any(|refused| words.contains(refused))
                 || words.contains("matches existing size") && is_share_of_raid()
         };
-        if lvm2.ok() && !ours.ok() && ours.trouble.iter().any(is_meant) {
+        if lvm2.ok() && !ours.ok() && ours.trouble.iter().any(is_intended) {
             return Ok(StepOutcome::Apart);
         }
         // If there is no space to grow a volume by a percentage, lvm2 reports that it was resized to its current size. The
         // metadata is the same for both tools.
-        let has_no_room = step.line.contains('%')
+        let has_no_space = step.line.contains('%')
             && ours.trouble.iter().any(|words| words.starts_with("Insufficient suitable"));
         // lvm2 does the same if a snapshot is reduced to more than its maximum size.
         let is_no_less = ours.trouble.iter().any(|words| words.contains("not less than existing size"));
-        if lvm2.ok() != ours.ok() && !has_no_room && !is_no_less {
-            let words = |said: &LvmOutput| format!("{} {}", said.code, said.trouble.join("\n"));
-            bail!("one refuses: lvm2 {}\nours {}", words(&lvm2), words(&ours));
+        if lvm2.ok() != ours.ok() && !has_no_space && !is_no_less {
+            let words = |result: &LvmOutput| format!("{} {}", result.code, result.trouble.join("\n"));
+            bail!("only one tool refuses: lvm2 {}\nours {}", words(&lvm2), words(&ours));
         }
         let [first, second] = &mut self.0;
         // Compare only after a change. A rejected command usually changes nothing.

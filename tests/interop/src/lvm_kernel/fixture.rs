@@ -107,22 +107,22 @@ impl LvmKernelFixture {
 
     /// Simulates a power loss of Plinth's host, which leaves operations in progress unfinished.
     pub fn cut_ours(&self) -> Result<()> {
-        let mut node = self.node.take().context("our daemon does not run")?;
+        let mut node = self.node.take().context("Plinth's daemon is not running")?;
         node.kill()?;
         drop(node);
-        std::fs::remove_dir_all(self.dir.join("root/run")).context("what a machine forgets")
+        std::fs::remove_dir_all(self.dir.join("root/run")).context("cannot clear the runtime directory")
     }
 
     fn boot(&self) -> Result<GuestShell> {
         let disks = self.specs.iter().flat_map(|spec| (0..spec.disks).map(|n| self.disk(spec.name, n)));
-        let machine = GuestConfig { kept_disks: disks.collect(), ..GuestConfig::new(GUEST_LIFETIME) };
+        let guest_config = GuestConfig { kept_disks: disks.collect(), ..GuestConfig::new(GUEST_LIFETIME) };
         let conf = "devices { global_filter=[\"a|^/dev/vd|\",\"r|.*|\"] use_devicesfile=0 hints=\"none\" \
             obtain_device_list_from_udev=0 external_device_info_source=\"none\" }\n\
             global { use_lvmpolld=0 event_activation=0 notify_dbus=0 thin_check_executable=\"/sbin/thin_check\" }\n\
             activation { udev_sync=0 udev_rules=0 monitoring=0 }\n";
         let values = [("configuration", conf.to_owned())];
         let script = include_str!("../../guest/lvm.sh");
-        GuestShell::boot(&self.image, &self.logs, &values, script, &machine)
+        GuestShell::boot(&self.image, &self.logs, &values, script, &guest_config)
     }
 
     /// Cuts the guest's power.
@@ -181,7 +181,7 @@ impl LvmKernelFixture {
 
     fn disks(&self, group: &str) -> Result<std::ops::Range<usize>> {
         let spec = self.specs.iter().find(|spec| spec.name == group);
-        Ok(0..spec.with_context(|| format!("there is no group {group}"))?.disks)
+        Ok(0..spec.with_context(|| format!("group {group} does not exist"))?.disks)
     }
 
     /// Writes to a volume on Plinth while one disk of its group is missing. Returns the volume's resulting checksum.
@@ -205,16 +205,21 @@ impl LvmKernelFixture {
         if side == ActiveHost::Kernel {
             return self.peer(&format!("quiet {line}"));
         }
-        let said = self.with_node(|node| {
+        let result = self.with_node(|node| {
             let (program, words) = line.split_once(' ').unwrap_or((line, ""));
             node.command(program).args(words.split_whitespace()).env("LC_ALL", "C").output()
         })?;
-        ensure!(said.ok() && said.stderr.is_empty(), "{line}: exit code {:?}: {}", said.code, said.text());
-        Ok(said.stdout)
+        ensure!(
+            result.ok() && result.stderr.is_empty(),
+            "{line}: exit code {:?}: {}",
+            result.code,
+            result.text()
+        );
+        Ok(result.stdout)
     }
 
     fn with_node<T>(&self, call: impl FnOnce(&Node) -> Result<T>) -> Result<T> {
-        call(self.node.borrow().as_ref().context("our daemon does not run")?)
+        call(self.node.borrow().as_ref().context("Plinth's daemon is not running")?)
     }
 
     /// Attaches a Plinth volume as a block device of this host while `work` runs.
@@ -227,15 +232,15 @@ impl LvmKernelFixture {
 
     /// Attaches a Plinth volume as a block device until it is detached.
     pub fn attach(&self, volume: &str) -> Result<PathBuf> {
-        let said = self.with_node(|node| node.plinth(&["attach", &format!("/dev/{volume}")])?.success())?;
-        let device = said.stdout.split_whitespace().find(|word| word.starts_with("/dev/loop"));
-        Ok(device.with_context(|| format!("no loop device in {:?}", said.stdout))?.into())
+        let result = self.with_node(|node| node.plinth(&["attach", &format!("/dev/{volume}")])?.success())?;
+        let device = result.stdout.split_whitespace().find(|word| word.starts_with("/dev/loop"));
+        Ok(device.with_context(|| format!("no loop device in {:?}", result.stdout))?.into())
     }
 
     /// The checksum of a volume's data, or of its first blocks of 64 KiB.
     pub fn sum(&self, side: ActiveHost, volume: &str, blocks: Option<usize>) -> Result<String> {
         let count = blocks.map(|blocks| blocks.to_string()).unwrap_or_default();
-        let said = match side {
+        let result = match side {
             ActiveHost::Kernel => self.peer(&format!("sum /dev/{volume} {count}"))?,
             ActiveHost::Ours => self.attached(volume, |device| {
                 let count = if count.is_empty() { count } else { format!("count={count}") };
@@ -244,7 +249,7 @@ impl LvmKernelFixture {
                 Ok(TestCommand::new("sh").args(["-c", &read]).success()?.stdout)
             })?,
         };
-        Ok(said.split(' ').next().unwrap_or_default().to_owned())
+        Ok(result.split(' ').next().unwrap_or_default().to_owned())
     }
 
     /// Writes to scattered blocks of a volume.
@@ -295,7 +300,7 @@ impl LvmKernelFixture {
         self.lvm(from, &format!("vgchange -an {group}"))?;
         self.take(group, to)?;
         let after = self.state(to, group).with_context(|| format!("{group}, once {to:?} has it"))?;
-        ensure!(before == after, "{group} is another one for {to:?}:\n{before:#?}\n{after:#?}");
+        ensure!(before == after, "{group} differs on {to:?}:\n{before:#?}\n{after:#?}");
         Ok(())
     }
 
@@ -313,23 +318,23 @@ impl LvmKernelFixture {
 
     /// Reads an inactive LV directly from the disks. This also works for sub-LVs.
     pub fn raw(&self, group: &str, name: &str) -> Result<Vec<u8>> {
-        let said = self.lvm(
+        let result = self.lvm(
             ActiveHost::Ours,
             &format!(
                 "lvs -a --segments --noheadings --units b --nosuffix -o lv_name,seg_size,devices {group}"
             ),
         )?;
         let mut all = Vec::new();
-        for line in said.lines() {
+        for line in result.lines() {
             let words: Vec<&str> = line.split_whitespace().collect();
-            let [found, bytes, place] = words[..] else { continue };
+            let [found, bytes, location] = words[..] else { continue };
             if found.trim_matches(['[', ']']) != name {
                 continue;
             }
-            let (path, extent) = place
+            let (path, extent) = location
                 .strip_suffix(')')
-                .and_then(|place| place.split_once('('))
-                .context("a place of extents")?;
+                .and_then(|location| location.split_once('('))
+                .context("expected DEVICE(EXTENT)")?;
             let start = self.lvm(
                 ActiveHost::Ours,
                 &format!("pvs --noheadings --units b --nosuffix -o pe_start {path}"),
@@ -340,7 +345,7 @@ impl LvmKernelFixture {
             all.append(&mut piece);
         }
         if all.is_empty() {
-            bail!("{group} has no extents of {name}:\n{said}");
+            bail!("{group} has no extents of {name}:\n{result}");
         }
         Ok(all)
     }

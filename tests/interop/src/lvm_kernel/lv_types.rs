@@ -18,7 +18,7 @@ pub const SPECS: &[GroupSpec] = &[
 /// Runs the scenarios for all volume types.
 pub fn run(rig: &LvmKernelFixture) -> Result<()> {
     step("plain: linear and striped volumes, extended and moved by both", || plain(rig))?;
-    step("raid: images that one side left behind, and the other one fills", || raid(rig))?;
+    step("raid: each side resyncs an image that missed the other's writes", || raid(rig))?;
     step("cow: snapshots that both write to, and merge", || cow(rig))?;
     step("thin: a pool that both change", || thin(rig))
 }
@@ -76,15 +76,16 @@ fn raid(rig: &LvmKernelFixture) -> Result<()> {
     // The kernel writes while a disk is missing, and Plinth resyncs that disk's image.
     rig.take("raid", Kernel)?;
     rig.lvm(Kernel, "vgchange -an raid")?;
-    let away = rig.disk_there("raid", 1)?;
-    let only = format!("--config 'devices {{ global_filter=[\"r|^{away}$|\",\"a|^/dev/vd|\",\"r|.*|\"] }}'");
+    let missing = rig.disk_there("raid", 1)?;
+    let only =
+        format!("--config 'devices {{ global_filter=[\"r|^{missing}$|\",\"a|^/dev/vd|\",\"r|.*|\"] }}'");
     rig.peer(&format!("lvm vgchange -ay --activationmode degraded {only} raid"))?;
     rig.peer("scatter /dev/raid/r1 6 2560")?;
     let sum = rig.sum(Kernel, "raid/r1", None)?;
     rig.peer(&format!("lvm vgchange -an {only} raid"))?;
     rig.take("raid", Ours)?;
     rig.settled(Ours, "raid")?;
-    ensure!(rig.sum(Ours, "raid/r1", None)? == sum, "what the kernel wrote to one image is lost");
+    ensure!(rig.sum(Ours, "raid/r1", None)? == sum, "the kernel's writes to the degraded RAID are lost");
     rig.lvm(Ours, "vgchange -an raid")?;
     same_images(rig, "r1")?;
 
@@ -92,7 +93,7 @@ fn raid(rig: &LvmKernelFixture) -> Result<()> {
     let sum = rig.write_without(("raid", 0), "raid/r1")?;
     rig.take("raid", Kernel)?;
     rig.settled(Kernel, "raid")?;
-    ensure!(rig.sum(Kernel, "raid/r1", None)? == sum, "what we wrote to one image is lost");
+    ensure!(rig.sum(Kernel, "raid/r1", None)? == sum, "Plinth's writes to the degraded RAID are lost");
     rig.lvm(Kernel, "vgchange -an raid")?;
     same_images(rig, "r1")?;
     rig.take("raid", Ours)
@@ -128,7 +129,7 @@ fn merge(rig: &LvmKernelFixture, side: ActiveHost, snapshot: &str) -> Result<()>
     let sum = rig.sum(side, &format!("cow/{snapshot}"), None)?;
     rig.lvm(side, &format!("lvconvert -i 1 --merge cow/{snapshot}"))?;
     rig.settled(side, "cow")?;
-    ensure!(rig.sum(side, "cow/origin", None)? == sum, "{snapshot} did not go back to its origin");
+    ensure!(rig.sum(side, "cow/origin", None)? == sum, "{snapshot} was not merged into its origin");
     Ok(())
 }
 

@@ -25,9 +25,9 @@ const BLOCKS_MIN: usize = 8;
 
 /// Runs all power loss scenarios.
 pub fn run(rig: &LvmKernelFixture) -> Result<()> {
-    step("deaths: the kernel loses its power while it writes, moves and merges", || kernel(rig))?;
-    step("deaths: we lose our power, and the kernel goes on", || ours(rig))?;
-    step("deaths: the kernel loses its power between the two commits that end a move", || ending(rig))
+    step("power loss: the kernel, during writes, a move and a merge", || kernel(rig))?;
+    step("power loss: Plinth, and the kernel takes over", || ours(rig))?;
+    step("power loss: the kernel, between the two commits that finish a move", || ending(rig))
 }
 
 /// Creates new groups, active on Plinth.
@@ -57,7 +57,7 @@ fn prepare(rig: &LvmKernelFixture) -> Result<()> {
 type ExpectedChecksums = [(&'static str, String); 3];
 
 /// Returns the checksums that the volumes must keep, including those about to be moved or merged with their snapshots.
-fn configured_backing_disks(rig: &LvmKernelFixture, side: ActiveHost) -> Result<ExpectedChecksums> {
+fn expected_checksums(rig: &LvmKernelFixture, side: ActiveHost) -> Result<ExpectedChecksums> {
     let sum = |volume: &str| rig.sum(side, volume, None);
     Ok([
         ("plain/linear", sum("plain/linear")?),
@@ -83,11 +83,11 @@ fn moved(rig: &LvmKernelFixture, side: ActiveHost) -> Result<()> {
         rig.lvm(Kernel, "pvmove -i 1")?;
     }
     let mut all = String::new();
-    let over = until(Duration::from_secs(60), "the move is over", || {
+    let finished = until(Duration::from_secs(60), "the move has finished", || {
         all = rig.lvm(side, "lvs -a --noheadings -o lv_name,lv_attr,segtype,copy_percent,devices plain")?;
         Ok((!all.contains("pvmove")).then_some(()))
     });
-    over.context(all)
+    finished.context(all)
 }
 
 /// Returns the contents of block `number`.
@@ -100,8 +100,8 @@ fn block(number: usize) -> String {
 fn check(
     rig: &LvmKernelFixture,
     side: ActiveHost,
-    configured_backing_disks: &ExpectedChecksums,
-    safe: &BTreeMap<String, usize>,
+    checksums: &ExpectedChecksums,
+    synced: &BTreeMap<String, usize>,
 ) -> Result<()> {
     for spec in SPECS {
         rig.lvm(side, &format!("vgchange -ay {}", spec.name))?;
@@ -114,15 +114,15 @@ fn check(
     for spec in SPECS {
         rig.settled(side, spec.name)?;
     }
-    for (volume, blocks) in safe {
+    for (volume, blocks) in synced {
         let all: String = (0..*blocks).map(block).collect();
         let expected = TestCommand::new("md5sum").input(&all).success()?.stdout;
         let found = rig.sum(side, volume, Some(*blocks))?;
-        ensure!(expected.starts_with(&found), "{volume} has not all of the {blocks} blocks that were safe");
+        ensure!(expected.starts_with(&found), "{volume} lacks some of the {blocks} synced blocks");
     }
     moved(rig, side)?;
-    for (volume, sum) in configured_backing_disks {
-        ensure!(rig.sum(side, volume, None)? == *sum, "{volume} has other data");
+    for (volume, sum) in checksums {
+        ensure!(rig.sum(side, volume, None)? == *sum, "the data of {volume} has changed");
     }
     for spec in SPECS {
         rig.lvm(side, &format!("vgchange -an {}", spec.name))?;
@@ -137,23 +137,22 @@ fn kernel(rig: &LvmKernelFixture) -> Result<()> {
         rig.lvm(Ours, &format!("vgchange -an {}", spec.name))?;
         rig.take(spec.name, Kernel)?;
     }
-    let configured_backing_disks = configured_backing_disks(rig, Kernel)?;
+    let checksums = expected_checksums(rig, Kernel)?;
     for (number, volume) in VOLUMES.iter().enumerate() {
         rig.peer(&format!("count_up /dev/{volume} {number} & true"))?;
     }
     let counts = || -> Result<Option<Vec<usize>>> {
-        let said = rig.peer("cat /tmp/safe-* || true")?;
-        let counts: Vec<usize> = said.lines().filter_map(|line| line.parse().ok()).collect();
-        let has_enough_votes =
-            counts.len() == VOLUMES.len() && counts.iter().all(|count| *count >= BLOCKS_MIN);
-        Ok(has_enough_votes.then_some(counts))
+        let output = rig.peer("cat /tmp/safe-* || true")?;
+        let counts: Vec<usize> = output.lines().filter_map(|line| line.parse().ok()).collect();
+        let has_enough = counts.len() == VOLUMES.len() && counts.iter().all(|count| *count >= BLOCKS_MIN);
+        Ok(has_enough.then_some(counts))
     };
     until(Duration::from_secs(60), "all volumes have some blocks", counts)?;
     begin(rig, Kernel)?;
-    let safe = until(Duration::from_secs(10), "all volumes have them still", counts)?;
-    let safe = VOLUMES.iter().map(ToString::to_string).zip(safe).collect();
+    let synced = until(Duration::from_secs(10), "all volumes still have their blocks", counts)?;
+    let synced = VOLUMES.iter().map(ToString::to_string).zip(synced).collect();
     rig.cut_kernel();
-    check(rig, Ours, &configured_backing_disks, &safe)
+    check(rig, Ours, &checksums, &synced)
 }
 
 /// Cuts the power between the two commits that end a pvmove. lvm2 stops at that point if the move's LV is open.
@@ -161,48 +160,48 @@ fn ending(rig: &LvmKernelFixture) -> Result<()> {
     rig.renew()?;
     rig.lvm(Ours, "lvcreate -y -L 4M -n linear plain")?;
     rig.scatter(Ours, "plain/linear", 1)?;
-    let configured_backing_disks = rig.sum(Ours, "plain/linear", None)?;
+    let checksums = rig.sum(Ours, "plain/linear", None)?;
     rig.lvm(Ours, "vgchange -an plain")?;
     rig.take("plain", Kernel)?;
     let (disk, hold) = (rig.disk_there("plain", 0)?, "/dev/mapper/plain-pvmove0");
     rig.peer(&format!(
         "(until [ -e {hold} ]; do sleep 0.1; done; sleep 600 <{hold}) >/dev/null 2>&1 & true"
     ))?;
-    let said =
+    let output =
         rig.peer(&format!("lvm pvmove --config activation/retry_deactivation=0 -i +3 {disk} 2>&1 || true"))?;
     rig.cut_kernel();
     let left = rig.lvm(Ours, "lvs -a --noheadings -o lv_name,segtype plain")?;
     ensure!(
         left.contains("pvmove0") && left.contains("error"),
-        "lvm2 has left something else:\n{said}\n{left}"
+        "lvm2 left an unexpected state:\n{output}\n{left}"
     );
     rig.lvm(Ours, "vgchange -ay plain")?;
     moved(rig, Ours)?;
-    ensure!(rig.sum(Ours, "plain/linear", None)? == configured_backing_disks, "plain/linear has other data");
+    ensure!(rig.sum(Ours, "plain/linear", None)? == checksums, "the data of plain/linear has changed");
     Ok(())
 }
 
 /// Writes blocks until the device fails or is full, and counts those that have been synced.
-fn count_up(device: &Path, safe: &AtomicUsize) -> Result<()> {
+fn count_up(device: &Path, synced: &AtomicUsize) -> Result<()> {
     let file = File::options().write(true).open(device)?;
     for number in 0.. {
         let written = file.write_all_at(block(number).as_bytes(), (number * BLOCK) as u64);
         if written.and_then(|()| file.sync_data()).is_err() {
             break;
         }
-        safe.store(number + 1, Ordering::SeqCst);
+        synced.store(number + 1, Ordering::SeqCst);
     }
     Ok(())
 }
 
 fn ours(rig: &LvmKernelFixture) -> Result<()> {
     prepare(rig)?;
-    let configured_backing_disks = configured_backing_disks(rig, Ours)?;
+    let checksums = expected_checksums(rig, Ours)?;
     let devices = VOLUMES.iter().map(|volume| rig.attach(volume)).collect::<Result<Vec<_>>>()?;
     let counts: Vec<AtomicUsize> = devices.iter().map(|_| AtomicUsize::new(0)).collect();
     std::thread::scope(|scope| -> Result<()> {
-        let writers =
-            std::iter::zip(&devices, &counts).map(|(device, safe)| scope.spawn(|| count_up(device, safe)));
+        let writers = std::iter::zip(&devices, &counts)
+            .map(|(device, synced)| scope.spawn(|| count_up(device, synced)));
         let writers: Vec<_> = writers.collect();
         let enough = until(Duration::from_secs(60), "all volumes have some blocks", || {
             Ok(counts.iter().all(|count| count.load(Ordering::SeqCst) >= BLOCKS_MIN).then_some(()))
@@ -213,6 +212,7 @@ fn ours(rig: &LvmKernelFixture) -> Result<()> {
         enough
     })?;
     rig.start_ours()?;
-    let safe = std::iter::zip(VOLUMES, counts).map(|(volume, count)| (volume.to_owned(), count.into_inner()));
-    check(rig, Kernel, &configured_backing_disks, &safe.collect())
+    let synced =
+        std::iter::zip(VOLUMES, counts).map(|(volume, count)| (volume.to_owned(), count.into_inner()));
+    check(rig, Kernel, &checksums, &synced.collect())
 }

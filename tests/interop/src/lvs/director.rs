@@ -12,18 +12,18 @@ use crate::target::{Implementation, Programs, tail};
 /// Pairs of a request and its output.
 pub type Transcript = Vec<(String, String)>;
 
-/// Who forwards.
+/// The implementation that forwards packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Forwarder {
     /// Stock ipvsadm on ip_vs.
     Stock,
-    /// Ours, on ip_vs.
+    /// Plinth on ip_vs.
     Kernel,
-    /// Ours, with the daemon's own table.
+    /// Plinth with the daemon's own table.
     Packet,
-    /// Ours, with the program at tc.
+    /// Plinth with the BPF program at tc.
     Tc,
-    /// Ours, with the program at XDP.
+    /// Plinth with the BPF program at XDP.
     Xdp,
 }
 
@@ -47,21 +47,22 @@ pub struct Director {
 impl Director {
     /// Starts a director with an empty table.
     pub fn start(who: Forwarder) -> Result<Director> {
-        let (net, folder) = (LvsNetwork::new()?, tempfile::Builder::new().prefix("plinth-lvs-").tempdir()?);
+        let (net, directory) =
+            (LvsNetwork::new()?, tempfile::Builder::new().prefix("plinth-lvs-").tempdir()?);
         if who == Forwarder::Xdp {
             net.suit_xdp()?;
         }
         let mut node = None;
         if who != Forwarder::Stock {
             let ours = Node::start(
-                &Programs::locate(Implementation::Ours, folder.path())?,
-                folder.path(),
+                &Programs::locate(Implementation::Ours, directory.path())?,
+                directory.path(),
                 Some(net.director.name()),
             )?;
             ours.plinth(&["lvs", "path", &format!("--{}", who.name())])?.success()?;
             node = Some(ours);
         }
-        Ok(Director { node, net, who, _folder: folder })
+        Ok(Director { node, net, who, _folder: directory })
     }
 
     /// Runs a program of the host in the director's namespace.
@@ -88,14 +89,14 @@ impl Director {
 
     /// Runs the director's ipvsadm, which must succeed without warnings, and returns its output.
     pub fn ask(&self, line: &str, input: &str) -> Result<String> {
-        let said = self.call(line, input)?;
+        let result = self.call(line, input)?;
         ensure!(
-            said.ok() && said.stderr.is_empty(),
+            result.ok() && result.stderr.is_empty(),
             "ipvsadm {line}: {:?}: {}\n{input}",
-            said.code,
-            said.text()
+            result.code,
+            result.text()
         );
-        Ok(said.stdout)
+        Ok(result.stdout)
     }
 
     /// Checks that the client-side interface has its BPF program at the requested hook.
@@ -104,11 +105,11 @@ impl Director {
         else {
             return Ok(());
         };
-        let said = node.plinth(&["lvs", "status", "--json"])?.success()?.stdout;
-        let squeezed: String = said.split_whitespace().collect();
+        let result = node.plinth(&["lvs", "status", "--json"])?.success()?.stdout;
+        let squeezed: String = result.split_whitespace().collect();
         ensure!(
             squeezed.contains(&format!("[\"eth0\",\"{}\",", self.who.name())),
-            "eth0 has another path: {said:.3000}"
+            "eth0 uses a different data path: {result:.3000}"
         );
         Ok(())
     }
@@ -134,12 +135,12 @@ pub fn difference(title: &str, stock: &str, ours: &str) -> String {
 
 /// Checks that every entry of `ours` appears identically in `stock`.
 pub fn compare(stock: &Transcript, ours: &Transcript) -> Result<()> {
-    ensure!(!ours.is_empty(), "nothing was played");
+    ensure!(!ours.is_empty(), "the transcript is empty");
     let mut differences = Vec::new();
-    for (title, said) in ours {
+    for (title, result) in ours {
         let (_, wanted) =
             stock.iter().find(|(own, _)| own == title).with_context(|| format!("stock lacks: {title}"))?;
-        differences.extend((wanted != said).then(|| difference(title, wanted, said)));
+        differences.extend((wanted != result).then(|| difference(title, wanted, result)));
     }
     if !differences.is_empty() {
         bail!("{} of {} differ:{}", differences.len(), ours.len(), differences.concat());

@@ -28,7 +28,7 @@ printf 'domain 53/tcp\ndomain 53/udp\nhttp 80/tcp\nhttps 443/tcp\nhttp-alt 8080/
 modprobe -a veth tun ipip sit ip_gre ip6_gre ip6_tunnel fou fou6
 ";
 
-/// What is played.
+/// The part of the test to run.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum TestSection {
     /// See [`ipvsadm_calls`].
@@ -42,8 +42,8 @@ pub enum TestSection {
 }
 
 /// Runs `part` against a new director on this host.
-pub fn play(part: TestSection, who: Forwarder, connections: u16) -> Result<Transcript> {
-    let mut director = Director::start(who)?;
+pub fn play(part: TestSection, forwarder: Forwarder, connections: u16) -> Result<Transcript> {
+    let mut director = Director::start(forwarder)?;
     let done = match part {
         TestSection::Calls => ipvsadm_calls::play(&director),
         TestSection::Schedulers => scenarios::play(&director, scenarios::SCHEDULERS, Some(connections)),
@@ -68,8 +68,8 @@ pub fn guest_main() -> Option<ExitCode> {
     if !Path::new(&std::env::args_os().next()?).ends_with(GUEST_PROGRAM) {
         return None;
     }
-    let GuestArgs { part, who, connections } = GuestArgs::parse();
-    let printed = play(part, who, connections).and_then(|transcript| {
+    let GuestArgs { part, who: forwarder, connections } = GuestArgs::parse();
+    let printed = play(part, forwarder, connections).and_then(|transcript| {
         for entry in transcript {
             println!("{TRANSCRIPT_PREFIX}{}", serde_json::to_string(&entry)?);
         }
@@ -97,15 +97,16 @@ impl LvsGuest {
         }
         let named: Vec<_> =
             programs.iter().filter_map(|p| Some((p.file_name()?.to_str()?, p.as_path()))).collect();
-        let machine = GuestConfig { memory_mib: 1536, ..GuestConfig::new(GUEST_LIFETIME) };
-        GuestShell::boot_with(&image, &named, logs, &[], SCRIPT, &machine).map(LvsGuest)
+        let guest_config = GuestConfig { memory_mib: 1536, ..GuestConfig::new(GUEST_LIFETIME) };
+        GuestShell::boot_with(&image, &named, logs, &[], SCRIPT, &guest_config).map(LvsGuest)
     }
 
     /// Runs `part` in the guest and returns its transcript.
-    pub fn play(&mut self, part: TestSection, who: Forwarder, connections: u16) -> Result<Transcript> {
-        let line = format!("{GUEST_PROGRAM} {part:?} {who:?} {connections}");
-        let said = self.0.run_for(&line.to_lowercase(), GUEST_LIFETIME)?;
-        said.lines()
+    pub fn play(&mut self, part: TestSection, forwarder: Forwarder, connections: u16) -> Result<Transcript> {
+        let line = format!("{GUEST_PROGRAM} {part:?} {forwarder:?} {connections}");
+        let output = self.0.run_for(&line.to_lowercase(), GUEST_LIFETIME)?;
+        output
+            .lines()
             .filter_map(|line| line.strip_prefix(TRANSCRIPT_PREFIX))
             .map(|line| Ok(serde_json::from_str(line)?))
             .collect()

@@ -7,22 +7,25 @@ use super::director::{Director, Transcript, difference};
 /// Returns each call, with a reason if Plinth's output is intended to differ.
 fn calls() -> impl Iterator<Item = (&'static str, Option<&'static str>)> {
     let lines = include_str!("calls.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    lines.map(|line| line.split_once(" ! ").map_or((line, None), |(call, why)| (call, Some(why))))
+    lines.map(|line| line.split_once(" ! ").map_or((line, None), |(call, reason)| (call, Some(reason))))
 }
 
 /// Runs all calls.
 pub fn play(director: &Director) -> Result<Transcript> {
     let mut saved = String::new();
-    let answer = |(call, _): (&str, _)| {
+    let run_call = |(call, _): (&str, _)| {
         let (line, input) = call.split_once(" < ").unwrap_or((call, ""));
         let input = if input == "saved" { saved.clone() } else { input.replace(';', "\n") + "\n" };
-        let said = director.call(line.trim_start_matches("ipvsadm"), &input)?;
+        let result = director.call(line.trim_start_matches("ipvsadm"), &input)?;
         if line == "-Sn" {
-            saved.clone_from(&said.stdout);
+            saved.clone_from(&result.stdout);
         }
-        Ok((call.to_owned(), format!("status {:?}\n{}complaints:\n{}", said.code, said.stdout, said.stderr)))
+        Ok((
+            call.to_owned(),
+            format!("status {:?}\n{}stderr:\n{}", result.code, result.stdout, result.stderr),
+        ))
     };
-    calls().map(answer).collect()
+    calls().map(run_call).collect()
 }
 
 /// Checks that the outputs are equal, unless a call has a reason to differ. Even then, the exit status must be equal unless the
@@ -31,11 +34,13 @@ pub fn compare(stock: &Transcript, ours: &Transcript) -> Result<()> {
     let count = calls().count();
     ensure!(stock.len() == count && ours.len() == count, "not all calls were made");
     let mut faults = String::new();
-    for (((call, why), (_, stock)), (_, ours)) in calls().zip(stock).zip(ours) {
+    for (((call, reason), (_, stock)), (_, ours)) in calls().zip(stock).zip(ours) {
         let has_same_status = stock.lines().next() == ours.lines().next();
-        match why {
-            Some(why) if stock == ours => faults += &format!("\n  {call}: equal, in spite of: {why}"),
-            Some(why) if has_same_status != why.starts_with("status:") => {}
+        match reason {
+            Some(reason) if stock == ours => {
+                faults += &format!("\n  {call}: identical, but should differ: {reason}")
+            }
+            Some(reason) if has_same_status != reason.starts_with("status:") => {}
             None if stock == ours => {}
             _ => faults += &difference(call, stock, ours),
         }
@@ -43,7 +48,7 @@ pub fn compare(stock: &Transcript, ours: &Transcript) -> Result<()> {
     ensure!(faults.is_empty(), "of {count} calls:{faults}");
     println!(
         "       {count} calls, {} with a known difference",
-        calls().filter(|(_, why)| why.is_some()).count()
+        calls().filter(|(_, reason)| reason.is_some()).count()
     );
     Ok(())
 }

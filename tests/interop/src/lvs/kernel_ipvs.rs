@@ -38,11 +38,11 @@ fn drain(director: &Director) -> Result<()> {
     let (servers, node) =
         (Servers::start(&director.net)?, director.node.as_ref().context("stock has no daemon")?);
     let server = || director.net.client.inside(|| servers.ask(from.parse()?, to.parse()?));
-    ensure!(server()? == Some(1), "the heavier server is not the first");
-    let said = node.plinth(&["lvs", "explain", &format!("udp:{to}"), from, "--json"])?.success()?.stdout;
-    ensure!(said.contains(from) && said.contains("expires_ms"), "explain finds no connection: {said}");
+    ensure!(server()? == Some(1), "the server with the higher weight was not chosen first");
+    let result = node.plinth(&["lvs", "explain", &format!("udp:{to}"), from, "--json"])?.success()?.stdout;
+    ensure!(result.contains(from) && result.contains("expires_ms"), "explain finds no connection: {result}");
     node.plinth(&["lvs", "drain", "10.9.1.2:80", "--no-wait"])?.success()?;
-    ensure!(server()? == Some(2), "the client stays with a server that is drained");
+    ensure!(server()? == Some(2), "the client still uses a drained server");
     node.plinth(&["lvs", "undrain", "10.9.1.2:80"])?.success()?;
     agree(director).context("after a drain")
 }
@@ -51,15 +51,19 @@ fn drain(director: &Director) -> Result<()> {
 pub fn play(director: &mut Director) -> Result<()> {
     director.ask("-R", TABLE)?;
     agree(director)?;
-    let said = director.call("-a -t 10.6.0.1:443 -r 10.9.4.2 --fullnat", "")?;
-    ensure!(said.code == Some(255) && said.stderr.contains("no full NAT"), "full NAT: {}", said.text());
+    let result = director.call("-a -t 10.6.0.1:443 -r 10.9.4.2 --fullnat", "")?;
+    ensure!(
+        result.code == Some(255) && result.stderr.contains("does not support full NAT"),
+        "full NAT: {}",
+        result.text()
+    );
     drain(director)?;
     let saved = director.ask("-Sn", "")?;
     let node = director.node.as_mut().context("stock has no daemon")?;
     node.kill()?;
     node.launch()?;
-    let kept = director.ask("-Sn", "")?;
-    ensure!(kept == saved, "{}", difference("the table of the next daemon", &saved, &kept));
+    let restored = director.ask("-Sn", "")?;
+    ensure!(restored == saved, "{}", difference("the table of the next daemon", &saved, &restored));
     agree(director).context("after kill -9")?;
     director.ask("-R", "--stop-daemon master\n--stop-daemon backup\n-C\n")?;
     agree(director).context("emptied")

@@ -25,10 +25,11 @@ use crate::case_group::{CaseGroup, LONG_TIMEOUT, step};
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// Connections for each scheduler
+    /// Number of connections for each scheduler
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(50..=5000))]
     connections: u16,
-    /// On the stock kernel ours plays all ways and all schedulers with each of its paths, and not only the ways at tc
+    /// On the stock kernel, test all forwarding methods and schedulers with each of Plinth's data paths, instead of only the
+    /// forwarding methods at tc
     #[arg(long)]
     everywhere: bool,
 }
@@ -50,8 +51,8 @@ pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
 
 fn compare_with_ip_vs(args: &Args) -> Result<()> {
     let mut stock_kernel = LvsGuest::boot(&logs()?)?;
-    let mut in_guest = |part, who| stock_kernel.play(part, who, args.connections);
-    let on_host = |part, who| guest::play(part, who, args.connections);
+    let mut in_guest = |part, forwarder| stock_kernel.play(part, forwarder, args.connections);
+    let on_host = |part, forwarder| guest::play(part, forwarder, args.connections);
     step("ipvsadm, call by call", || {
         ipvsadm_calls::compare(
             &in_guest(TestSection::Calls, Forwarder::Stock)?,
@@ -60,21 +61,21 @@ fn compare_with_ip_vs(args: &Args) -> Result<()> {
     })?;
 
     let stock = in_guest(TestSection::Schedulers, Forwarder::Stock)?;
-    for who in [Forwarder::Packet, Forwarder::Tc, Forwarder::Xdp] {
-        step(&format!("schedulers, --{}", who.name()), || {
-            compare(&stock, &on_host(TestSection::Schedulers, who)?)
+    for forwarder in [Forwarder::Packet, Forwarder::Tc, Forwarder::Xdp] {
+        step(&format!("schedulers, --{}", forwarder.name()), || {
+            compare(&stock, &on_host(TestSection::Schedulers, forwarder)?)
         })?;
     }
     let paths = [Forwarder::Kernel, Forwarder::Packet, Forwarder::Tc, Forwarder::Xdp];
-    for who in paths.into_iter().filter(|_| args.everywhere) {
-        let name = format!("schedulers on a stock kernel, --{}", who.name());
-        step(&name, || compare(&stock, &in_guest(TestSection::Schedulers, who)?))?;
+    for forwarder in paths.into_iter().filter(|_| args.everywhere) {
+        let name = format!("schedulers on a stock kernel, --{}", forwarder.name());
+        step(&name, || compare(&stock, &in_guest(TestSection::Schedulers, forwarder)?))?;
     }
 
     let stock = in_guest(TestSection::Ways, Forwarder::Stock)?;
-    for who in paths.into_iter().filter(|who| args.everywhere || *who == Forwarder::Tc) {
-        let name = format!("NAT, direct routing and tunnels on a stock kernel, --{}", who.name());
-        step(&name, || compare(&stock, &in_guest(TestSection::Ways, who)?))?;
+    for forwarder in paths.into_iter().filter(|forwarder| args.everywhere || *forwarder == Forwarder::Tc) {
+        let name = format!("NAT, direct routing and tunnels on a stock kernel, --{}", forwarder.name());
+        step(&name, || compare(&stock, &in_guest(TestSection::Ways, forwarder)?))?;
     }
     step("stock ipvsadm lists what our daemon put into ip_vs", || {
         in_guest(TestSection::Driven, Forwarder::Kernel).map(drop)

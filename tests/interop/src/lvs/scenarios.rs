@@ -111,14 +111,14 @@ impl ScenarioRun<'_> {
     /// Returns an `-a`, `-e` or `-d` line for each change, with its additional options.
     fn lines(&self, changes: &[(&str, u8, &str)]) -> String {
         let line = |(command, n, options): &(&str, u8, &str)| {
-            let way = self.play.1[usize::from(n - 1) % self.play.1.len()];
+            let method = self.play.1[usize::from(n - 1) % self.play.1.len()];
             let server =
-                SocketAddr::new(address([10, 9, *n, 2], self.has("-6") != way.contains("other")), PORT);
-            let way = way.replace(" other", "").replace("gue", &format!("gue --tun-port {GUE_PORT}"));
+                SocketAddr::new(address([10, 9, *n, 2], self.has("-6") != method.contains("other")), PORT);
+            let method = method.replace(" other", "").replace("gue", &format!("gue --tun-port {GUE_PORT}"));
             format!(
                 "{command} {} -r {server} {} {options}\n",
                 self.key(),
-                if *command == "-d" { "" } else { &way }
+                if *command == "-d" { "" } else { &method }
             )
         };
         changes.iter().map(line).collect()
@@ -223,16 +223,16 @@ impl ScenarioRun<'_> {
 
     /// Waits for the counters and returns them. ip_vs sums them only every two seconds.
     fn counted(&self) -> Result<String> {
-        let answered = self.seen.chars().filter(char::is_ascii_digit).count().to_string();
+        let replies = self.seen.chars().filter(char::is_ascii_digit).count().to_string();
         let line = format!("-Ln {} --stats --exact", self.key());
-        let mut said = String::new();
-        let summed = until(COMMAND_TIMEOUT / 4, "all answers are counted", || {
-            said = self.director.ask(&line, "")?;
+        let mut output = String::new();
+        let summed = until(COMMAND_TIMEOUT / 4, "all replies are counted", || {
+            output = self.director.ask(&line, "")?;
             std::thread::sleep(std::time::Duration::from_millis(200));
-            let packets = said.lines().nth(2).and_then(|row| row.split_whitespace().nth(4));
-            Ok((packets == Some(&answered)).then_some(()))
+            let packets = output.lines().nth(2).and_then(|row| row.split_whitespace().nth(4));
+            Ok((packets == Some(&replies)).then_some(()))
         });
-        summed.context(said)?;
+        summed.context(output)?;
         // Query again, because the servers' sums may be updated after the service's.
         self.director.ask(&line, "")
     }
@@ -270,8 +270,8 @@ pub fn play(director: &Director, plays: &[Scenario], count: Option<u16>) -> Resu
     let table = format!(
         "table inet marks {{ chain marks {{ type filter hook prerouting priority mangle; {rules}}}; }}\n"
     );
-    let said = director.run("nft", "-f -", &table)?;
-    ensure!(said.ok(), "nft: {}", said.text());
+    let output = director.run("nft", "-f -", &table)?;
+    ensure!(output.ok(), "nft: {}", output.text());
     director.net.send_no_resets()?;
     let servers = Servers::start(&director.net)?;
     let stage = |(number, play): (u8, &Scenario)| {
@@ -291,9 +291,9 @@ pub fn play(director: &Director, plays: &[Scenario], count: Option<u16>) -> Resu
     director.ask("-R", &stages.iter().map(|stage| stage.beginning(count.is_some())).collect::<String>())?;
     let mut transcript = Transcript::new();
     for mut stage in stages {
-        let name = format!("play {} ({} {})", stage.number, stage.play.0, stage.play.1.join(", "));
+        let name = format!("scenario {} ({} {})", stage.number, stage.play.0, stage.play.1.join(", "));
         let seen = director.net.client.inside(|| stage.run(count)).context(name.clone())?;
-        transcript.extend(seen.into_iter().map(|(what, said)| (format!("{name}: {what}"), said)));
+        transcript.extend(seen.into_iter().map(|(what, output)| (format!("{name}: {what}"), output)));
     }
     director.check_path()?;
     Ok(transcript)

@@ -55,7 +55,7 @@ fn hearer(
             return Ok(Some(n));
         }
     }
-    bail!("it has come to no server")
+    bail!("the client reached no server")
 }
 
 impl Servers {
@@ -101,8 +101,8 @@ impl Servers {
         let Some(n) = hearer(&self.udp, || client.take_error())? else { return Ok(None) };
         let (_, seen) = self.udp[n].recv_from(&mut bytes)?;
         self.udp[n].send_to(b"the answer", seen)?;
-        let length = client.recv(&mut bytes).context("no answer")?;
-        ensure!(&bytes[..length] == b"the answer", "another answer");
+        let length = client.recv(&mut bytes).context("no reply")?;
+        ensure!(&bytes[..length] == b"the answer", "unexpected reply");
         Ok(Some(n as u8 + 1))
     }
 }
@@ -117,7 +117,7 @@ impl ConnectionEnds {
             self.ends[to]
                 .read_exact(&mut got)
                 .with_context(|| format!("{bytes} bytes, server {}, end {to}", self.server))?;
-            ensure!(got == sent, "bytes were changed on their way");
+            ensure!(got == sent, "the data was corrupted in transit");
         }
         Ok(())
     }
@@ -126,7 +126,7 @@ impl ConnectionEnds {
     pub fn close(mut self, server_first: bool) -> Result<()> {
         for (from, to) in if server_first { [(1, 0), (0, 1)] } else { [(0, 1), (1, 0)] } {
             self.ends[from].shutdown(Shutdown::Write)?;
-            ensure!(self.ends[to].read(&mut [0]).context("no FIN")? == 0, "bytes that nobody sent");
+            ensure!(self.ends[to].read(&mut [0]).context("no FIN")? == 0, "received unexpected data");
         }
         Ok(())
     }

@@ -89,8 +89,8 @@ impl Container {
         let running = RunningContainer(self.command("allowing").args(&self.entrypoint).background(&log)?);
         let served =
             || Ok(self.command("allowing").args(["tgtadm", "-m", "target", "-o", "show"]).output()?.stdout);
-        until(WAIT_TIMEOUT, "the container has its unit", || {
-            served().map(|said: String| said.contains("/srv/disk.img").then_some(()))
+        until(WAIT_TIMEOUT, "the container serves its LUN", || {
+            served().map(|text: String| text.contains("/srv/disk.img").then_some(()))
         })
         .with_context(|| tail(&log, 20))?;
         Ok(running)
@@ -112,8 +112,8 @@ impl Drop for RunningContainer {
 pub fn run(base: &Path, job: &Path, scratch: &Path) -> Result<()> {
     apt::require(&[("buildah", "buildah"), ("golang-github-containers-common", DEFAULT_PROFILE)])?;
     let (star, dir) = (StarNetwork::make(2)?, scratch.join("container"));
-    for folder in ["state", "disks", "tgt", "keys"] {
-        fs::create_dir_all(dir.join(folder))?;
+    for subdirectory in ["state", "disks", "tgt", "keys"] {
+        fs::create_dir_all(dir.join(subdirectory))?;
     }
     sparse_file(&dir.join("disks/disk.img"), 4 << 20)?;
     let targets = format!("<target {IQN}>\nbacking-store /srv/disk.img\n</target>\n");
@@ -127,7 +127,7 @@ pub fn run(base: &Path, job: &Path, scratch: &Path) -> Result<()> {
     let refused = container.command("default").args(&container.entrypoint).limit(WAIT_TIMEOUT).output()?;
     ensure!(
         !refused.ok() && refused.text().contains("seccomp filter"),
-        "by the default profile: {}",
+        "with the default profile: {}",
         refused.text()
     );
 
@@ -146,22 +146,22 @@ pub fn run(base: &Path, job: &Path, scratch: &Path) -> Result<()> {
         .success()?;
     ensure!(
         fs::read(dir.join("disks/disk.img"))?.starts_with(sent.as_bytes()),
-        "the volume has not what was written"
+        "the volume does not contain the data written"
     );
 
-    ensure!(dir.join("state/instance-id").exists(), "the target keeps nothing in its volume");
+    ensure!(dir.join("state/instance-id").exists(), "the target did not store its state in its volume");
 
     // One of two nodes has quorum only with the witness's vote.
-    let [stays, mut dies] = nodes;
+    let [survivor, mut victim] = nodes;
     let has_votes = |votes: u32| {
-        let said = || stays.command("cman_tool").arg("status").output().map(|said| said.text());
+        let status = || survivor.command("cman_tool").arg("status").output().map(|result| result.text());
         let has =
-            |said: String| said.contains(&format!("Total votes: {votes}\n")) && !said.contains("blocked");
-        until(WAIT_TIMEOUT, &format!("{votes} votes"), || Ok(has(said()?).then_some(())))
-            .with_context(|| tail(stays.log(), 20))
+            |text: String| text.contains(&format!("Total votes: {votes}\n")) && !text.contains("blocked");
+        until(WAIT_TIMEOUT, &format!("{votes} votes"), || Ok(has(status()?).then_some(())))
+            .with_context(|| tail(survivor.log(), 20))
     };
     has_votes(3)?;
-    dies.kill()?;
+    victim.kill()?;
     has_votes(2)
 }
 
@@ -174,10 +174,10 @@ fn cluster(star: &StarNetwork, programs: &Programs, dir: &Path) -> Result<[Node;
     init.env("PLINTH_ROOT", &made).success()?;
     fs::copy(made.join("etc/cluster/key"), dir.join("keys/pair"))?;
     let start = |number: u8| {
-        let place = dir.join(format!("node{number}"));
-        fs::create_dir_all(&place)?;
-        TestCommand::new("cp").arg("-a").arg(&made).arg(place.join("root")).success()?;
-        Node::start(programs, &place, Some(&star.namespace(Host(number))))
+        let node_dir = dir.join(format!("node{number}"));
+        fs::create_dir_all(&node_dir)?;
+        TestCommand::new("cp").arg("-a").arg(&made).arg(node_dir.join("root")).success()?;
+        Node::start(programs, &node_dir, Some(&star.namespace(Host(number))))
     };
     Ok([start(1)?, start(2)?])
 }

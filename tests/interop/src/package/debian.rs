@@ -21,7 +21,7 @@ const MINIMAL_PACKAGES: &str = "bash dash coreutils dpkg grep sed mawk gzip find
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(1200);
 
 /// Returns the cached system `kind`. If it is missing, `make` builds it from the archive and the release.
-fn kept(kind: &str, make: fn(&Path, &str, &str) -> Result<()>) -> Result<PathBuf> {
+fn cached(kind: &str, make: fn(&Path, &str, &str) -> Result<()>) -> Result<PathBuf> {
     let (archive, release) = archive()?;
     cache::entry(
         &format!("debian-{release}-{kind}-{VERSION}"),
@@ -32,7 +32,7 @@ fn kept(kind: &str, make: fn(&Path, &str, &str) -> Result<()>) -> Result<PathBuf
 
 /// Returns a bootable system with systemd. Its apt cache contains [`REPLACED_PACKAGES`] and their dependencies.
 pub fn whole() -> Result<PathBuf> {
-    kept("whole", |root, archive, release| {
+    cached("whole", |root, archive, release| {
         apt::require(&[("debootstrap", "debootstrap")])?;
         let words = ["--variant=minbase", &format!("--include={FULL_SYSTEM_PACKAGES}"), release];
         TestCommand::online("debootstrap")
@@ -59,7 +59,7 @@ pub fn whole() -> Result<PathBuf> {
 /// Returns a system that builds in seconds, because a few packages are unpacked and none is configured. Its apt cache contains
 /// the package files of [`REPLACED_PACKAGES`], without their dependencies.
 pub fn bare() -> Result<PathBuf> {
-    kept("bare", |root, _, _| {
+    cached("bare", |root, _, _| {
         let make = || {
             let script = TestCommand::online("sh").args(["-ec", include_str!("../../guest/package/bare.sh")]);
             script
@@ -95,17 +95,17 @@ fn archive() -> Result<(String, String)> {
         .context("/etc/os-release has no VERSION_CODENAME; this round needs Debian")?
         .trim_matches('"');
     let words = ["indextargets", "--format", "$(REPO_URI) $(RELEASE)", "Created-By: Packages"];
-    let said = || -> Result<Option<String>> {
+    let find_uri = || -> Result<Option<String>> {
         let listed = TestCommand::new("apt-get").args(words).success()?.stdout;
         let find =
             |l: &str| l.split_once(' ').filter(|(_, name)| *name == release).map(|(uri, _)| uri.to_owned());
         Ok(listed.lines().find_map(find))
     };
-    let uri = match said()? {
+    let uri = match find_uri()? {
         Some(uri) => uri,
         None => {
             apt::update()?;
-            said()?.with_context(|| format!("apt has no archive of {release}"))?
+            find_uri()?.with_context(|| format!("apt has no archive of {release}"))?
         }
     };
     Ok((uri, release.to_owned()))

@@ -86,7 +86,7 @@ fn pack(dir: &Path, job: &Path) -> Result<()> {
             .limit(STEP_TIMEOUT)
             .success()?;
         made.stdout.lines().map(Path::new).try_for_each(|file| {
-            let format = file.extension().context("the packer did not say where the package is")?;
+            let format = file.extension().context("the packaging tool did not print a package path")?;
             Ok(fs::rename(file, job.join(name).with_extension(format))?)
         })
     };

@@ -44,13 +44,13 @@ pub fn run(system: &Path, job: &Path, dir: &Path, logs: &Path) -> Result<()> {
         sparse_file(&path, mib << 20)?;
         target.add_lun(1, &Lun { number, path, ..Lun::default() })?;
     }
-    let (here, there, portal) = (free_port(), free_port(), free_port());
+    let (local, remote, portal) = (free_port(), free_port(), free_port());
     let (copy, host) = (dir.join("replica.img"), fs::read_to_string("/proc/sys/kernel/hostname")?);
     sparse_file(&copy, 32 << 20)?;
     let peer = Node::start(&programs, &dir.join("peer"), None)?;
-    let seen = [here, there].map(|address| address.to_string());
+    let seen = [local, remote].map(|address| address.to_string());
     fs::write(peer.root().join("etc/drbd.conf"), configuration(host.trim(), &copy, seen))?;
-    let seen = [format!("10.0.2.2:{}", here.port()), "10.0.2.15:7789".to_owned()];
+    let seen = [format!("10.0.2.2:{}", local.port()), "10.0.2.15:7789".to_owned()];
     fs::write(job.join("drbd.conf"), configuration("host", &copy, seen))?;
     peer.command("drbdadm").args(["--", "--force", "create-md", "r0"]).success()?;
     peer.command("drbdadm").args(["up", "r0"]).success()?;
@@ -63,9 +63,9 @@ pub fn run(system: &Path, job: &Path, dir: &Path, logs: &Path) -> Result<()> {
     debian::image(job, &jobs, "2G")?;
     debian::image(system, &root, "2G")?;
     sparse_file(&own, 64 << 20)?;
-    let machine = GuestConfig {
+    let guest_config = GuestConfig {
         memory_mib: 1536,
-        forwards: vec![(there.port(), 7789), (portal.port(), 3260)],
+        forwards: vec![(remote.port(), 7789), (portal.port(), 3260)],
         disks: vec![jobs],
         kept_disks: vec![root, own],
         bare: true,
@@ -73,7 +73,7 @@ pub fn run(system: &Path, job: &Path, dir: &Path, logs: &Path) -> Result<()> {
     };
     let boot = |name: &str| {
         let (values, script) = ([("job", format!("{name}.sh"))], include_str!("../../guest/package/boot.sh"));
-        Guest::boot(&kernel, &logs.join(name), &values, script, &machine)
+        Guest::boot(&kernel, &logs.join(name), &values, script, &guest_config)
     };
 
     let mut guest = boot("first")?;
@@ -105,7 +105,7 @@ fn through_the_upgrade(guest: &mut Guest, peer: &Node, portal: &str) -> Result<(
         read.success()?.stdout == (0..written).map(block).collect::<String>(),
         "acknowledged writes are lost"
     );
-    println!("       {written} writes of the host's session went through the upgrade");
+    println!("       {written} writes of the host's session survived the upgrade");
     peer.logout(GUEST_IQN, portal)?;
     guest.say("logged out")
 }
@@ -134,15 +134,15 @@ fn write_until(device: &Path, ended: &Receiver<()>) -> Result<usize> {
 
 /// Checks that the ext4 in `disk` needs no recovery and contains the last data written.
 fn was_unmounted(disk: &Path) -> Result<()> {
-    let ask = |request| {
-        TestCommand::new("debugfs").args(["-R", request]).arg(disk).success().map(|said| said.stdout)
+    let debugfs = |request| {
+        TestCommand::new("debugfs").args(["-R", request]).arg(disk).success().map(|result| result.stdout)
     };
-    let (features, last) = (ask("features")?, ask("cat last")?);
+    let (features, last) = (debugfs("features")?, debugfs("cat last")?);
     ensure!(
         features.contains("has_journal")
             && !features.contains("needs_recovery")
             && last == "the last words\n",
-        "{} was not unmounted when the guest ended: {features} {last:?}",
+        "{} was not unmounted when the guest shut down: {features} {last:?}",
         disk.display()
     );
     Ok(())

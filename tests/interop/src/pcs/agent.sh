@@ -1,5 +1,5 @@
 #!/bin/sh
-# The agents of the transcripts, by the name that they are called by. They can say what they are, and nothing else.
+# The agents of the transcripts, selected by the name of this file. They only print their metadata.
 name=${0##*/}
 case "$name ${1:-$(cat)}" in *meta-data* | *metadata*) ;; *) exit 0 ;; esac
 parameter() {

@@ -1,8 +1,8 @@
 //! Compares Plinth's `pcs` and `crm`, call by call, with the recorded output of the stock tools on a CIB file.
 //!
 //! pcs.txt and crm.txt list each call (`$`), followed by the stock tool's exit code, standard output (`|`) and standard error
-//! (`!`). Plinth must print the same, unless the line before the call gives a reason: `# other words: ...`, or `# other outcome:
-//! ...` if the exit code differs too.
+//! (`!`). Plinth must print the same, unless the line before the call gives a reason: `# different wording: ...`, or
+//! `# different outcome: ...` if the exit code differs too.
 //!
 //! The output is recorded because the stock tools take a minute and their messages differ between versions. `--record` records it
 //! again.
@@ -22,8 +22,8 @@ use crate::target::our_binary;
 
 const TRANSCRIPTS: [(&str, &str, usize); 2] =
     [("pcs", include_str!("pcs.txt"), 60), ("crm", include_str!("crm.txt"), 30)];
-const WORDING_DIFF_PREFIX: &str = "# other words: ";
-const OUTCOME_DIFF_PREFIX: &str = "# other outcome: ";
+const WORDING_DIFF_PREFIX: &str = "# different wording: ";
+const OUTCOME_DIFF_PREFIX: &str = "# different outcome: ";
 
 const CLUSTER: &str = r#"<cluster name="shop" config_version="1">
   <clusternodes>
@@ -37,7 +37,7 @@ const CLUSTER: &str = r#"<cluster name="shop" config_version="1">
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// Ask Debian's pcs and crmsh (unpacked, not installed; as root), and write their answers into the transcripts
+    /// Run Debian's pcs and crmsh (unpacked, not installed; requires root), and record their output in the transcripts
     #[arg(long)]
     record: bool,
 }
@@ -48,7 +48,7 @@ type CallOutput = (i32, String, String);
 struct Call<'a> {
     reason: Option<&'a str>,
     line: &'a str,
-    answer: String,
+    recorded: String,
 }
 
 impl Call<'_> {
@@ -76,9 +76,12 @@ fn calls(text: &str) -> Result<Vec<Call<'_>>> {
         if line.starts_with('#') {
             reason = Some(line);
         } else if let Some(line) = line.strip_prefix("$ ") {
-            all.push(Call { reason: reason.take(), line, answer: String::new() });
+            all.push(Call { reason: reason.take(), line, recorded: String::new() });
         } else {
-            writeln!(all.last_mut().context("an answer before the first call")?.answer, "{line}")?;
+            writeln!(
+                all.last_mut().context("the transcript has output before the first call")?.recorded,
+                "{line}"
+            )?;
         }
     }
     Ok(all)
@@ -99,7 +102,7 @@ fn put_agents(root: &Path) -> Result<()> {
         ["shop/Thing", "shop/Pair", "heartbeat/Plain"].map(|agent| format!("usr/lib/ocf/resource.d/{agent}"));
     for agent in ocf.iter().map(String::as_str).chain(["usr/sbin/fence_plinth"]).map(|agent| root.join(agent))
     {
-        std::fs::create_dir_all(agent.parent().context("an agent lies in a folder")?)?;
+        std::fs::create_dir_all(agent.parent().context("the agent's path has no parent directory")?)?;
         std::fs::write(&agent, include_str!("agent.sh"))?;
         std::fs::set_permissions(&agent, std::fs::Permissions::from_mode(0o755))?;
     }
@@ -123,11 +126,11 @@ pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
 
 fn record(stock: &stock::StockTools, tool: &str, old: &str) -> Result<String> {
     let (calls, mut text) = (calls(old)?, String::new());
-    let answers =
+    let outputs =
         stock.ask(tool, &calls.iter().map(|call| call.words(tool, stock::CIB)).collect::<Vec<_>>())?;
-    for (call, answer) in calls.iter().zip(&answers) {
+    for (call, output) in calls.iter().zip(&outputs) {
         text.extend(call.reason.map(|reason| format!("{reason}\n")));
-        write!(text, "$ {}\n{}", call.line, written(answer))?;
+        write!(text, "$ {}\n{}", call.line, written(output))?;
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("src/pcs/{tool}.txt"));
     std::fs::write(&path, &text).with_context(|| path.display().to_string())?;
@@ -141,9 +144,10 @@ fn compare(binary: &Path, tool: &str, transcript: &str, least: usize) -> Result<
     let (calls, mut same, mut wrong) = (calls(transcript)?, 0, String::new());
     for call in &calls {
         let run = TestCommand::new(binary).arg(tool).args(call.words(tool, "copy")).dir(root.path());
-        let said = run.env(base::root::ROOT_VARIABLE, root.path()).env("CIB_file", "copy").output()?;
-        let ours = written(&(said.code.context("a signal has ended it")?, said.stdout, said.stderr));
-        let wanted = match (ours == call.answer, ours.lines().next() == call.answer.lines().next()) {
+        let result = run.env(base::root::ROOT_VARIABLE, root.path()).env("CIB_file", "copy").output()?;
+        let ours =
+            written(&(result.code.context("the tool was killed by a signal")?, result.stdout, result.stderr));
+        let wanted = match (ours == call.recorded, ours.lines().next() == call.recorded.lines().next()) {
             (true, _) => None,
             (false, true) => Some(WORDING_DIFF_PREFIX),
             (false, false) => Some(OUTCOME_DIFF_PREFIX),
@@ -158,12 +162,12 @@ fn compare(binary: &Path, tool: &str, transcript: &str, least: usize) -> Result<
                 "\n{}\n$ {}\nstock {}ours {ours}",
                 reason.unwrap_or("# no reason is given"),
                 call.line,
-                call.answer
+                call.recorded
             )?,
         }
     }
-    println!("{tool}: {same} of {} calls are the same to the letter", calls.len());
-    ensure!(wrong.is_empty(), "these are not as the transcript says:{wrong}");
-    ensure!(same >= least, "only {same} are the same");
+    println!("{tool}: {same} of {} calls have identical output", calls.len());
+    ensure!(wrong.is_empty(), "these calls do not match the transcript:{wrong}");
+    ensure!(same >= least, "only {same} calls have identical output");
     Ok(())
 }

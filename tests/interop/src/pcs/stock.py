@@ -1,4 +1,4 @@
-"""Runs pcs or crm for each command line of a JSON list, and prints [code, output, complaints] for each.
+"""Runs pcs or crm for each command line of a JSON list, and prints [code, stdout, stderr] for each.
 
 The tool is loaded once and forked for each call: loading is most of its time."""
 import json
@@ -12,9 +12,9 @@ if tool == "pcs":
 else:
     from crmsh import log
 
-    log.setup_logging(only_help=True)  # without its file, which wants the group haclient
+    log.setup_logging(only_help=True)  # without the log file, which needs the group haclient
     from crmsh.main import run as main
-answers = []
+results = []
 for call in calls:
     with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
         child = os.fork()
@@ -32,5 +32,5 @@ for call in calls:
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         out.seek(0)
         err.seek(0)
-        answers.append([code, out.read().decode(), err.read().decode()])
-json.dump(answers, sys.stdout)
+        results.append([code, out.read().decode(), err.read().decode()])
+json.dump(results, sys.stdout)

@@ -43,30 +43,34 @@ impl StockTools {
     pub fn unpack() -> Result<StockTools> {
         apt::require(&[("python3", "/usr/bin/python3"), ("util-linux", "unshare")])?;
         apt::update()?;
-        let folder = tempfile::tempdir()?;
+        let directory = tempfile::tempdir()?;
         let own = ["pcs", "crmsh", "pacemaker", "pacemaker-cli-utils", "pacemaker-common"];
         let planned = TestCommand::new("apt-get")
             .args(["install", "--simulate", "--no-install-recommends"])
             .args(own)
             .success()?
             .stdout;
-        let lacking = planned.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
-        let needed = lacking.filter(|name| {
+        let missing = planned.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+        let needed = missing.filter(|name| {
             (name.starts_with("lib") || name.starts_with("python3")) && !name.contains("ruby")
         });
         TestCommand::online("apt-get")
             .args(["download", "-q"])
             .args(own)
             .args(needed)
-            .dir(folder.path())
+            .dir(directory.path())
             .limit(Duration::from_secs(300))
             .success()?;
-        for deb in std::fs::read_dir(folder.path())?.collect::<Result<Vec<_>, _>>()? {
-            TestCommand::new("dpkg").arg("-x").arg(deb.path()).arg(folder.path().join("root")).success()?;
+        for deb in std::fs::read_dir(directory.path())?.collect::<Result<Vec<_>, _>>()? {
+            TestCommand::new("dpkg")
+                .arg("-x")
+                .arg(deb.path())
+                .arg(directory.path().join("root"))
+                .success()?;
         }
-        put_agents(&folder.path().join("root"))?;
-        std::fs::write(folder.path().join("stock.py"), include_str!("stock.py"))?;
-        Ok(StockTools(folder))
+        put_agents(&directory.path().join("root"))?;
+        std::fs::write(directory.path().join("stock.py"), include_str!("stock.py"))?;
+        Ok(StockTools(directory))
     }
 
     /// Runs each of `calls` with `tool`, starting from an empty CIB, and returns the results.
@@ -75,9 +79,9 @@ impl StockTools {
         let run = TestCommand::new("unshare")
             .args(["--mount", "--net", "sh", "-ec", OVERLAY_SCRIPT, "sh", tool])
             .dir(self.0.path());
-        let said = run.input(&serde_json::to_string(calls)?).limit(Duration::from_secs(900)).success()?;
-        let answers: Vec<CallOutput> = serde_json::from_str(&said.stdout).with_context(|| said.text())?;
-        Ok(answers.iter().map(tidied).collect())
+        let result = run.input(&serde_json::to_string(calls)?).limit(Duration::from_secs(900)).success()?;
+        let outputs: Vec<CallOutput> = serde_json::from_str(&result.stdout).with_context(|| result.text())?;
+        Ok(outputs.iter().map(tidied).collect())
     }
 }
 
@@ -90,7 +94,7 @@ fn tidied((code, out, err): &CallOutput) -> CallOutput {
         let plain: String = plain.collect();
         plain
             .lines()
-            .filter(|line| !IGNORED_PREFIXES.iter().any(|unsaid| line.starts_with(unsaid)))
+            .filter(|line| !IGNORED_PREFIXES.iter().any(|prefix| line.starts_with(prefix)))
             .map(|line| format!("{line}\n"))
             .collect()
     };

@@ -18,7 +18,7 @@ use super::crm_simulate::CrmSimulate;
 const VARIABLE_LINES: [&str; 4] = ["Stack:", "Current DC:", "Last updated:", "Last change:"];
 
 /// Returns whether there was a state to compare, or an error if the outputs differ.
-pub fn compare(simulator: &CrmSimulate, seed: u64, folder: &Path) -> Result<bool> {
+pub fn compare(simulator: &CrmSimulate, seed: u64, directory: &Path) -> Result<bool> {
     let text = random(
         seed,
         ServiceMix {
@@ -28,7 +28,7 @@ pub fn compare(simulator: &CrmSimulate, seed: u64, folder: &Path) -> Result<bool
             holds: false,
         },
     );
-    let (before, after) = (folder.join("before.xml"), folder.join("after.xml"));
+    let (before, after) = (directory.join("before.xml"), directory.join("after.xml"));
     std::fs::write(&before, cib::of(&text)?)?;
     if !simulator.carry_out(&before, &after)? {
         return Ok(false);
@@ -108,9 +108,9 @@ fn elements(xml: &str) -> Result<Vec<String>> {
     };
     let element = |node: roxmltree::Node| {
         let name = node.tag_name().name();
-        let kept =
+        let compared =
             node.attributes().filter(|a| !(name == "node" && ["id", "feature_set"].contains(&a.name())));
-        kept.fold(name.to_owned(), |text, a| format!("{text} {}={}", a.name(), a.value()))
+        compared.fold(name.to_owned(), |text, a| format!("{text} {}={}", a.name(), a.value()))
     };
     Ok(document.descendants().filter(|node| node.is_element() && is_compared(node)).map(element).collect())
 }

@@ -46,7 +46,9 @@ impl CrmSimulate {
     /// Writes the CIB that results from the next transition of `file`. Returns false if Pacemaker cannot execute its own
     /// transition.
     pub fn carry_out(&self, file: &Path, after: &Path) -> Result<bool> {
-        let run = self.program()?.env("CIB_shadow_dir", file.parent().context("a CIB lies in a folder")?);
+        let run = self
+            .program()?
+            .env("CIB_shadow_dir", file.parent().context("the CIB's path has no parent directory")?);
         Ok(run.args(["--simulate", "--xml-file"]).arg(file).arg("--save-output").arg(after).output()?.ok())
     }
 
@@ -58,21 +60,23 @@ impl CrmSimulate {
     /// Returns the placement after the next transition of the CIB in `file`, or `None` if Pacemaker cannot execute its own
     /// transition.
     pub fn transition(&self, file: &Path) -> Result<Option<Placement>> {
-        let run = self.program()?.env("CIB_shadow_dir", file.parent().context("a CIB lies in a folder")?);
-        let said = run.args(["--simulate", "--output-as=xml", "--xml-file"]).arg(file).output()?;
-        if !said.ok() {
+        let run = self
+            .program()?
+            .env("CIB_shadow_dir", file.parent().context("the CIB's path has no parent directory")?);
+        let result = run.args(["--simulate", "--output-as=xml", "--xml-file"]).arg(file).output()?;
+        if !result.ok() {
             ensure!(
-                said.text().contains("An invalid transition was produced"),
+                result.text().contains("An invalid transition was produced"),
                 "crm_simulate: {}",
-                said.text()
+                result.text()
             );
             return Ok(None);
         }
-        let document = roxmltree::Document::parse(&said.stdout)?;
+        let document = roxmltree::Document::parse(&result.stdout)?;
         let after = document.descendants().find(|node| node.has_tag_name("revised_cluster_status"));
         let mut placement = Placement::new();
         for resource in after
-            .context("crm_simulate tells no state")?
+            .context("crm_simulate reported no cluster status")?
             .descendants()
             .filter(|node| node.has_tag_name("resource"))
         {

@@ -6,35 +6,30 @@ use ha_services::{Candidate, Explanation, PlannerState, explain};
 
 use super::crm_simulate::Placement;
 
-const SCORE_TIE: &str = "nodes of the same score: which has less to do depends on who chose before";
-const STACKED_INSTANCES: &str = "pacemaker puts several instances of a clone on one node while another one has none; we spread them first";
+const SCORE_TIE: &str = "nodes with equal scores: the less loaded one depends on the order of placement";
+const STACKED_INSTANCES: &str = "Pacemaker stacks instances of a clone on one node while another node has none; Plinth spreads them first";
 const NEGATIVE_SCORE_LIFTED: &str =
-    "pacemaker lets a dependent's wish open a node whose own score is below 0; we do not";
-const PROMOTED_APART: &str = "pacemaker promotes where a colocation of INFINITY is not met; we do not";
-const DEPENDENT_PREFERENCES: &str =
-    "what dependents want is weighed otherwise: we hear each once, rules first, and it closes no node";
-const COLOCATION_OUTWEIGHS: &str =
-    "for us a finite colocation can outweigh a clone's location below 0; pacemaker keeps the node closed";
+    "Pacemaker lets a dependent's preference allow a node whose own score is below 0; Plinth does not";
+const PROMOTED_APART: &str = "Pacemaker promotes although an INFINITY colocation is not met; Plinth does not";
+const DEPENDENT_PREFERENCES: &str = "the preferences of dependents are weighed differently: Plinth counts each once, applies rules first, and excludes no node for them";
+const COLOCATION_OUTWEIGHS: &str = "in Plinth, a finite colocation can outweigh a clone's negative location score; Pacemaker still excludes the node";
 const PLACED_NOWHERE: &str =
-    "pacemaker runs a service nowhere where we do not count a preference that leaves no node";
+    "Pacemaker leaves a service stopped, whereas Plinth ignores a preference that would exclude every node";
 const CLONED_GROUP_LOCATION: &str =
-    "for us the locations of a cloned group count for its promotion, as those of a cloned primitive do";
-const IGNORED_PREFERENCE: &str =
-    "a preference that leaves no node: we do not count it, for pacemaker it levels all nodes or closes them";
+    "in Plinth, the locations of a cloned group count for its promotion, like those of a cloned primitive";
+const IGNORED_PREFERENCE: &str = "Plinth ignores a preference that would exclude every node; in Pacemaker, it equalizes or excludes all nodes";
 const STICKINESS_TIE: &str =
-    "nodes of the same score, but for the stickiness of a first placement that we do not carry out";
-const DOUBLE_COLOCATION: &str =
-    "a service has to be with two others: we do not bring these together for it, and pacemaker happens to";
-const UNMET_ORDERING: &str = "pacemaker starts what comes after a clone that is not promoted there, or after what it does not start; we do not";
-const UNSTARTABLE_SERVICE: &str =
-    "pacemaker gives a node to a service that it cannot start, and colocations go by that; we leave it out";
+    "nodes with equal scores, except for the stickiness of a first placement that Plinth does not execute";
+const DOUBLE_COLOCATION: &str = "a service must run with two others: Plinth does not bring those together for it, but Pacemaker happens to";
+const UNMET_ORDERING: &str = "Pacemaker starts a service that is ordered after a clone that is not promoted there, or after one that it does not start; \
+         Plinth does not";
+const UNSTARTABLE_SERVICE: &str = "Pacemaker assigns a node to a service that it cannot start, and colocations follow that; Plinth ignores the service";
 const ANTI_COLOCATION_BROKEN: &str =
-    "pacemaker runs a clone where a colocation of -INFINITY forbids it; we do not";
-const PARTIAL_GROUP: &str =
-    "a group with a stopped member: pacemaker counts its locations otherwise, and does not promote the rest";
+    "Pacemaker runs a clone although a -INFINITY colocation forbids it; Plinth does not";
+const PARTIAL_GROUP: &str = "a group with a stopped member: Pacemaker scores its locations differently, and does not promote the other members";
 const MEMBER_PREFERENCE: &str =
-    "what a later member of a group wants moves the group for us, and not for pacemaker";
-const PROMOTED_COLOCATION: &str = "a colocation of the promoted role counts for the promotion alone with us; for pacemaker it places, or does nothing";
+    "the preference of a later group member moves the group in Plinth, but not in Pacemaker";
+const PROMOTED_COLOCATION: &str = "in Plinth, a colocation of the promoted role affects only the promotion; in Pacemaker, it affects the placement or nothing";
 
 /// Returns the known reason for the difference. If there is none, the error is Plinth's explanation of the first service that
 /// differs.
@@ -46,35 +41,39 @@ pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static 
     };
     let state = PlannerState::empty(rm);
     let all = (0..rm.services.len()).filter(differs).map(|service| (service, explain(rm, &state, service)));
-    let (service, told) =
-        all.min_by_key(|(_, told)| told.turn).ok_or("pacemaker has resources that we lack")?;
+    let (service, explanation) = all
+        .min_by_key(|(_, explanation)| explanation.turn)
+        .ok_or("Pacemaker has resources that Plinth lacks")?;
     let members = &rm.resources[rm.services[service].resources.clone()];
     let tied = tied(rm, service, ours, theirs);
     let theirs = theirs.get(&members[0].name).map_or(&[][..], Vec::as_slice);
-    let has = |candidate: &Candidate, why: &str| candidate.terms.iter().any(|term| term.why.contains(why));
+    let has = |candidate: &Candidate, text: &str| candidate.terms.iter().any(|term| term.why.contains(text));
     let dislikes =
         |c: &Candidate| c.terms.iter().any(|t| t.score < Score::ZERO && t.why.starts_with("location"));
     let count = |candidate: &Candidate| theirs.iter().filter(|(node, _)| *node == candidate.node).count();
     let is_promoted = |candidate: &Candidate| theirs.contains(&(candidate.node.clone(), true));
-    let moved: Vec<&Candidate> = told.nodes.iter().filter(|c| c.chosen != (count(c) > 0)).collect();
+    let moved: Vec<&Candidate> = explanation.nodes.iter().filter(|c| c.chosen != (count(c) > 0)).collect();
     let promoted: Vec<&Candidate> =
-        told.promotion.iter().filter(|c| moved.is_empty() && c.chosen != is_promoted(c)).collect();
+        explanation.promotion.iter().filter(|c| moved.is_empty() && c.chosen != is_promoted(c)).collect();
     let kinds = [
-        (SCORE_TIE, is_tie(&told, theirs)),
-        (STACKED_INSTANCES, moved.iter().any(|c| c.chosen) && told.nodes.iter().any(|c| count(c) > 1)),
-        (NEGATIVE_SCORE_LIFTED, moved.iter().any(|c| c.verdict.contains("below 0") && has(c, " wants, "))),
+        (SCORE_TIE, is_tie(&explanation, theirs)),
+        (STACKED_INSTANCES, moved.iter().any(|c| c.chosen) && explanation.nodes.iter().any(|c| count(c) > 1)),
+        (
+            NEGATIVE_SCORE_LIFTED,
+            moved.iter().any(|c| c.verdict.contains("below 0") && has(c, "preference of ")),
+        ),
         (COLOCATION_OUTWEIGHS, moved.iter().any(|c| c.chosen && dislikes(c) && has(c, "there (colocation"))),
         (PLACED_NOWHERE, theirs.is_empty() && moved.iter().any(|c| c.terms.iter().any(|term| !term.counted))),
-        (PROMOTED_APART, promoted.iter().any(|c| !c.chosen && has(c, "it has to be where"))),
-        (DEPENDENT_PREFERENCES, moved.iter().chain(&promoted).any(|c| has(c, " wants, "))),
+        (PROMOTED_APART, promoted.iter().any(|c| !c.chosen && has(c, "it must be placed where"))),
+        (DEPENDENT_PREFERENCES, moved.iter().chain(&promoted).any(|c| has(c, "preference of "))),
         (CLONED_GROUP_LOCATION, members.len() > 1 && promoted.iter().any(|c| c.chosen && has(c, "location"))),
     ];
-    let remarks = |words: &str| told.remarks.iter().any(|remark| remark.contains(words));
+    let remarks = |words: &str| explanation.remarks.iter().any(|remark| remark.contains(words));
     let bare = |c: &Candidate| {
         let terms = c.terms.iter().filter(|term| term.counted && !term.why.contains("stickiness"));
         terms.fold(Score::ZERO, |sum, term| sum + term.score)
     };
-    let is_theirs = |why| moved.iter().any(|c| !c.chosen && c.score == Score::NEVER && has(c, why));
+    let is_theirs = |text| moved.iter().any(|c| !c.chosen && c.score == Score::NEVER && has(c, text));
     let rarer = [
         (IGNORED_PREFERENCE, moved.iter().chain(&promoted).any(|c| c.terms.iter().any(|term| !term.counted))),
         (
@@ -82,7 +81,7 @@ pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static 
             remarks("first placement") && moved.len() > 1 && moved.iter().all(|c| bare(c) == bare(moved[0])),
         ),
         (DOUBLE_COLOCATION, tied.to_two),
-        (UNMET_ORDERING, is_theirs("it comes after")),
+        (UNMET_ORDERING, is_theirs("it is ordered after")),
         (UNSTARTABLE_SERVICE, tied.to_unstarted),
         (ANTI_COLOCATION_BROKEN, is_theirs("runs there (colocation")),
         (PARTIAL_GROUP, members.len() > 1 && remarks("target-role is Stopped")),
@@ -96,7 +95,7 @@ pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static 
         .into_iter()
         .chain(rarer)
         .find_map(|(kind, shows)| shows.then_some(kind))
-        .ok_or_else(|| told.to_string())
+        .ok_or_else(|| explanation.to_string())
 }
 
 /// Properties of a service's colocations.
@@ -134,11 +133,11 @@ fn tied(rm: &Rm, service: usize, ours: &Placement, theirs: &Placement) -> Coloca
 }
 
 /// Returns whether the nodes that Pacemaker chose have the same scores as Plinth's choice, by Plinth's scoring.
-fn is_tie(told: &Explanation, theirs: &[(String, bool)]) -> bool {
+fn is_tie(explanation: &Explanation, theirs: &[(String, bool)]) -> bool {
     let ours: Vec<(String, bool)> =
-        told.planned.iter().map(|spot| (spot.node.clone(), spot.promoted)).collect();
+        explanation.planned.iter().map(|location| (location.node.clone(), location.promoted)).collect();
     let has_same_nodes = ours.iter().map(|(node, _)| node).eq(theirs.iter().map(|(node, _)| node));
-    let candidates = if has_same_nodes { &told.promotion } else { &told.nodes };
+    let candidates = if has_same_nodes { &explanation.promotion } else { &explanation.nodes };
     let scores = |instances: &[(String, bool)]| {
         let counted = instances.iter().filter(|(_, is_promoted)| *is_promoted || !has_same_nodes);
         let of = |(node, _): &(String, bool)| {

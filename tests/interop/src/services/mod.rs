@@ -19,14 +19,14 @@ use testkit::suite::Suite;
 use self::crm_simulate::{CrmSimulate, Placement};
 use crate::case_group::CaseGroup;
 
-const SAME: &str = "the same";
-const INVALID: &str = "crm_simulate calls its own transition invalid";
+const SAME: &str = "identical";
+const INVALID: &str = "crm_simulate reports its own transition as invalid";
 
 /// Command-line options of this round.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// So many configurations
+    /// Number of random configurations
     #[arg(long, default_value_t = 100)]
     configurations: u64,
 }
@@ -39,10 +39,10 @@ pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
 }
 
 fn placements(args: &Args) -> Result<()> {
-    let (simulator, folder) = (CrmSimulate::prepare()?, tempfile::tempdir()?);
+    let (simulator, directory) = (CrmSimulate::prepare()?, tempfile::tempdir()?);
     let (mut outcomes, mut unknown) = (BTreeMap::<&str, Vec<u64>>::new(), 0);
     for seed in 0..args.configurations {
-        match compare(&simulator, seed, &folder.path().join("cib.xml")) {
+        match compare(&simulator, seed, &directory.path().join("cib.xml")) {
             Ok(outcome) => outcomes.entry(outcome).or_default().push(seed),
             Err(error) => {
                 println!("seed {seed}: {error:#}");
@@ -56,23 +56,23 @@ fn placements(args: &Args) -> Result<()> {
     }
     ensure!(unknown == 0, "{unknown} differ for no known reason");
     let same = outcomes.get(SAME).map_or(0, Vec::len) as u64;
-    ensure!(3 * same >= 2 * args.configurations, "only {same} are the same");
+    ensure!(3 * same >= 2 * args.configurations, "only {same} placements are identical");
     Ok(())
 }
 
 fn status(args: &Args) -> Result<()> {
-    let (simulator, folder) = (CrmSimulate::prepare()?, tempfile::tempdir()?);
+    let (simulator, directory) = (CrmSimulate::prepare()?, tempfile::tempdir()?);
     let (states, mut compared, mut different) = (args.configurations.div_ceil(5), 0, 0);
     for seed in 0..states {
-        match crm_mon::compare(&simulator, seed, folder.path()) {
-            Ok(was_there) => compared += u64::from(was_there),
+        match crm_mon::compare(&simulator, seed, directory.path()) {
+            Ok(was_compared) => compared += u64::from(was_compared),
             Err(error) => {
                 println!("seed {seed}: {error:#}");
                 different += 1;
             }
         }
     }
-    println!("{compared:4}  are shown alike");
+    println!("{compared:4}  are displayed identically");
     ensure!(different == 0 && 2 * compared >= states, "{different} of {states} differ");
     Ok(())
 }

@@ -87,8 +87,8 @@ pub(crate) struct Difference {
     pub by: DifferenceSource,
     pub code: i32,
     /// Substrings that must appear in the combined output.
-    pub says: Vec<&'static str>,
-    pub why: &'static str,
+    pub substrings: Vec<&'static str>,
+    pub reason: &'static str,
 }
 
 /// What a step runs.
@@ -123,8 +123,14 @@ pub(crate) struct Step {
 }
 
 impl Step {
-    fn differs(mut self, by: DifferenceSource, code: i32, says: &[&'static str], why: &'static str) -> Step {
-        self.differences.push(Difference { by, code, says: says.to_vec(), why });
+    fn differs(
+        mut self,
+        by: DifferenceSource,
+        code: i32,
+        substrings: &[&'static str],
+        reason: &'static str,
+    ) -> Step {
+        self.differences.push(Difference { by, code, substrings: substrings.to_vec(), reason });
         self
     }
 
@@ -188,9 +194,9 @@ pub fn register(suite: &mut Suite<'_>, verbose: bool) {
 fn check(pair: ToolDaemonPair, verbose: bool) -> Result<()> {
     let (scratch, steps) = (tempfile::tempdir()?, script::steps());
     let reference = play(ToolDaemonPair::StockStock, &steps, scratch.path(), verbose)?;
-    let said = play(pair, &steps, scratch.path(), verbose)?;
+    let actual = play(pair, &steps, scratch.path(), verbose)?;
     print_differences(&steps);
-    let wrong = compare(pair, &steps, &reference, &said);
+    let wrong = compare(pair, &steps, &reference, &actual);
     ensure!(wrong == 0, "{wrong} calls differ from stock tgt");
     Ok(())
 }
@@ -199,15 +205,15 @@ fn play(pair: ToolDaemonPair, steps: &[Step], scratch: &Path, verbose: bool) -> 
     let mut stage = TgtFixture::set(pair, &scratch.join(pair.name())).with_context(|| pair.name())?;
     let mut all = Vec::new();
     for step in steps {
-        let said =
+        let actual =
             stage.run(step).with_context(|| format!("{}: {} {}", pair.name(), step.program(), step.line))?;
         if verbose {
-            println!("[{}] $ {} {}\n{}", pair.name(), step.program(), step.line, said.text());
+            println!("[{}] $ {} {}\n{}", pair.name(), step.program(), step.line, actual.text());
         }
         if !stage.target.runs() {
-            bail!("{}: the daemon ended at: {} {}", pair.name(), step.program(), step.line);
+            bail!("{}: the daemon exited during: {} {}", pair.name(), step.program(), step.line);
         }
-        all.push(said);
+        all.push(actual);
     }
     Ok(all)
 }
@@ -267,14 +273,14 @@ impl TgtFixture {
                 Ok(nothing)
             }
             StepAction::Adm | StepAction::Admin | StepAction::Img => {
-                let mut said = self.call(step, &line)?;
+                let mut actual = self.call(step, &line)?;
                 if let Some(wanted) = step.until {
-                    said = until(Duration::from_secs(10), &step.line, || {
-                        let said = self.call(step, &line)?;
-                        Ok((said.out.is_empty() != wanted).then_some(said))
+                    actual = until(Duration::from_secs(10), &step.line, || {
+                        let actual = self.call(step, &line)?;
+                        Ok((actual.out.is_empty() != wanted).then_some(actual))
                     })?;
                 }
-                Ok(if step.sorted { sorted(&said) } else { said })
+                Ok(if step.sorted { sorted(&actual) } else { actual })
             }
         }
     }
@@ -289,7 +295,7 @@ impl TgtFixture {
         let run = run.env("PATH", format!("{}:{path}", self.tools.dir.display()));
         let output = self.target.environment(run.args(words(line))).output()?;
         if output.timed_out {
-            bail!("no end after 30 s:\n{}", output.text());
+            bail!("timed out after 30 s:\n{}", output.text());
         }
         Ok(self.normal(&output))
     }
@@ -312,12 +318,12 @@ impl TgtFixture {
 /// Replaces numbers that the daemon generates with placeholders.
 fn normal_line(line: &str) -> String {
     let indent: String = line.chars().take_while(|c| *c == ' ').collect();
-    let made_up = |value: &str| {
+    let is_generated = |value: &str| {
         value.starts_with("beaf") || (value.len() == 16 && value.bytes().all(|b| b.is_ascii_hexdigit()))
     };
     match line.trim_start().split_once(": ") {
         Some(("SCSI ID", value)) if value.starts_with("IET     ") => format!("{indent}SCSI ID: $ID\n"),
-        Some(("SCSI SN", value)) if made_up(value) => format!("{indent}SCSI SN: $SN\n"),
+        Some(("SCSI SN", value)) if is_generated(value) => format!("{indent}SCSI SN: $SN\n"),
         Some(("I_T nexus" | "Session", _)) => {
             let name = line.trim_start().split(':').next().unwrap_or_default();
             format!("{indent}{name}: $SID\n")
@@ -328,13 +334,13 @@ fn normal_line(line: &str) -> String {
     }
 }
 
-fn sorted(said: &CallOutput) -> CallOutput {
+fn sorted(actual: &CallOutput) -> CallOutput {
     let sort = |text: &str| {
         let mut lines: Vec<_> = text.lines().collect();
         lines.sort_unstable();
         lines.iter().map(|l| format!("{l}\n")).collect()
     };
-    CallOutput { code: said.code, out: sort(&said.out), err: sort(&said.err) }
+    CallOutput { code: actual.code, out: sort(&actual.out), err: sort(&actual.err) }
 }
 
 /// Splits a line at whitespace, except within double quotes.
@@ -357,49 +363,49 @@ fn words(line: &str) -> Vec<String> {
 }
 
 /// Returns the number of calls that differ unexpectedly.
-fn compare(pair: ToolDaemonPair, steps: &[Step], reference: &[CallOutput], said: &[CallOutput]) -> usize {
+fn compare(pair: ToolDaemonPair, steps: &[Step], reference: &[CallOutput], actual: &[CallOutput]) -> usize {
     let (mut same, mut intended, mut wrong) = (0, 0, 0);
-    for ((step, right), said) in steps.iter().zip(reference).zip(said).filter(|((s, _), _)| !s.quiet) {
+    for ((step, expected), actual) in steps.iter().zip(reference).zip(actual).filter(|((s, _), _)| !s.quiet) {
         // A difference for tools and daemon together takes precedence over one for either alone.
         let concerning = || step.differences.iter().filter(|d| d.by.concerns(pair));
         let difference =
             concerning().find(|d| d.by == DifferenceSource::Both).or_else(|| concerning().next());
         let verdict = match difference {
-            None if right == said => {
+            None if expected == actual => {
                 same += 1;
                 continue;
             }
             None => "differs".to_owned(),
-            Some(d) if right == said => format!("is the same, but was to differ: {}", d.why),
+            Some(d) if expected == actual => format!("is identical, but should differ: {}", d.reason),
             Some(d) => {
-                let text = said.text();
-                match d.says.iter().find(|part| !text.contains(**part)) {
-                    None if said.code == Some(d.code) => {
+                let text = actual.text();
+                match d.substrings.iter().find(|part| !text.contains(**part)) {
+                    None if actual.code == Some(d.code) => {
                         intended += 1;
                         continue;
                     }
-                    None => format!("exit code {:?}, {} was to come", said.code, d.code),
-                    Some(part) => format!("does not say {part:?}"),
+                    None => format!("exit code {:?}, expected {}", actual.code, d.code),
+                    Some(part) => format!("the output lacks {part:?}"),
                 }
             }
         };
         wrong += 1;
         println!("[{}] {} {}: {verdict}", pair.name(), step.program(), step.line);
-        print_both(right, said);
+        print_both(expected, actual);
     }
-    println!("{}: {same} the same, {intended} differ as intended, {wrong} wrong", pair.name());
+    println!("{}: {same} identical, {intended} differ as intended, {wrong} wrong", pair.name());
     wrong
 }
 
-fn print_both(right: &CallOutput, said: &CallOutput) {
-    let (right, said) = (right.text(), said.text());
+fn print_both(expected: &CallOutput, actual: &CallOutput) {
+    let (expected, actual) = (expected.text(), actual.text());
     let mut counts: BTreeMap<&str, i32> = BTreeMap::new();
-    right.lines().for_each(|l| *counts.entry(l).or_default() += 1);
-    said.lines().for_each(|l| *counts.entry(l).or_default() -= 1);
-    for line in right.lines().filter(|l| counts.get(l).is_some_and(|n| *n > 0)) {
+    expected.lines().for_each(|l| *counts.entry(l).or_default() += 1);
+    actual.lines().for_each(|l| *counts.entry(l).or_default() -= 1);
+    for line in expected.lines().filter(|l| counts.get(l).is_some_and(|n| *n > 0)) {
         println!("    stock: {line}");
     }
-    for line in said.lines().filter(|l| counts.get(l).is_some_and(|n| *n < 0)) {
+    for line in actual.lines().filter(|l| counts.get(l).is_some_and(|n| *n < 0)) {
         println!("    here:  {line}");
     }
 }
@@ -409,15 +415,15 @@ fn print_differences(steps: &[Step]) {
     let mut seen: Vec<&str> = Vec::new();
     for step in steps {
         for d in &step.differences {
-            if seen.contains(&d.why) {
+            if seen.contains(&d.reason) {
                 continue;
             }
-            seen.push(d.why);
+            seen.push(d.reason);
             println!(
                 "  {} {}\n      {}",
                 step.program(),
                 step.line.lines().next().unwrap_or_default(),
-                d.why
+                d.reason
             );
         }
     }

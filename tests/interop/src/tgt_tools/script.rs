@@ -44,20 +44,19 @@ pub(super) fn steps() -> Vec<Step> {
 }
 
 const DIFF_FEATURE_LISTS: &str =
-    "system and lld show list what there is: no iser, no tape, changer, cd, osd or pass-through";
+    "system and lld show list only supported features: no iser, tape, changer, cd, osd or pass-through";
 const DIFF_UNSUPPORTED_TYPES: &str =
-    "device types and backing stores that do not exist are refused, not half made";
-const DIFF_EXACT_OPTIONS: &str =
-    "an option that tgt would ignore, cut off or take for another value is refused";
-const DIFF_ATOMIC_UPDATE: &str = "an update of several parameters is done as a whole or not at all";
-const DIFF_IN_USE: &str = "a device that somebody uses is refused, unless bsopts has allow-in-use";
-const DIFF_TWO_RULES: &str = "-I and -Q in one call are two rules; tgt takes both words for one address";
-const DIFF_NO_MEDIUM: &str = "a unit without a medium is not put online";
-const DIFF_LUN_RANGE: &str = "LUN numbers are those that SCSI can address: below 16384";
-const DIFF_VERSION: &str = "--version and --help name Plinth and its options as well";
-const DIFF_DEBUG: &str = "-d prints why the daemon refused, where it says so";
+    "unsupported device types and backing stores are rejected, instead of being partly created";
+const DIFF_EXACT_OPTIONS: &str = "an option that tgt would ignore, truncate or misread is rejected";
+const DIFF_ATOMIC_UPDATE: &str = "an update of several parameters is atomic";
+const DIFF_IN_USE: &str = "a device that is in use is rejected, unless bsopts has allow-in-use";
+const DIFF_TWO_RULES: &str = "-I and -Q in one call are two rules; tgt treats both as one address";
+const DIFF_NO_MEDIUM: &str = "a LUN without a medium cannot be set online";
+const DIFF_LUN_RANGE: &str = "LUN numbers must be addressable by SCSI: below 16384";
+const DIFF_VERSION: &str = "--version and --help also mention Plinth and its options";
+const DIFF_DEBUG: &str = "-d prints the daemon's reason for a refusal, if it gives one";
 const DIFF_JSON: &str = "--json and --extended do not exist in tgt";
-const DIFF_IO_LIMITS: &str = "limits of IOPS and bandwidth do not exist in tgt";
+const DIFF_IO_LIMITS: &str = "IOPS and bandwidth limits do not exist in tgt";
 const DIFF_REDIRECT_CALLBACK: &str = "RedirectCallback would run a program at each login";
 
 fn command_lines() -> Vec<Step> {
@@ -361,10 +360,10 @@ fn unit_parameters() -> Vec<Step> {
         update("iops_limit=0").quiet(),
         adm("-m target -o show"),
         adm("-m target -o show --json")
-            .differs(DifferenceSource::Tool, 22, &["knows neither --json"], DIFF_JSON)
+            .differs(DifferenceSource::Tool, 22, &["does not support --json"], DIFF_JSON)
             .differs(DifferenceSource::Both, 0, &["\"name\": \"iqn.2001-04.com.example:one\""], DIFF_JSON),
         adm("-m lu -o stat -t 1 -l 1 --extended")
-            .differs(DifferenceSource::Tool, 22, &["knows neither --json"], DIFF_JSON)
+            .differs(DifferenceSource::Tool, 22, &["does not support --json"], DIFF_JSON)
             .differs(DifferenceSource::Both, 0, &["All initiators:"], DIFF_JSON),
         adm("-d -m lu -o new -t 1 -l 2 -b $D/d5").differs(
             DifferenceSource::Tool,
@@ -539,17 +538,16 @@ include more-*.conf
 ";
 
 const DIFF_UNSAFE_ACL: &str =
-    "a target with initiator-name alone admits these names alone; tgt-admin opens it to ALL";
-const DIFF_MISSING_STORE: &str =
-    "a backing store that is not there is an error; tgt-admin leaves the unit out and is content";
+    "a target with only initiator-name admits only those names; tgt-admin opens it to ALL";
+const DIFF_MISSING_STORE: &str = "a missing backing store is an error; tgt-admin skips the LUN and succeeds";
 const DIFF_UNKNOWN_DIRECTIVE: &str =
-    "a directive that does not exist costs its target, with file and line; tgt-admin ignores it";
+    "an unknown directive fails its target, and is reported with file and line; tgt-admin ignores it";
 const DIFF_INCREMENTAL_UPDATE: &str =
-    "--update changes what differs, at once; tgt-admin removes targets and makes them again";
-const DIFF_DUMP: &str = "--dump keeps everything, passwords as well";
-const DIFF_ERROR_REASON: &str = "tgt-admin says why the daemon refused, where the daemon says so";
-const DIFF_UNKNOWN_OPTION: &str = "an unknown option ends tgt-admin";
-const DIFF_HELP: &str = "--help says what is not as it was";
+    "--update applies only the differences, atomically; tgt-admin deletes and recreates targets";
+const DIFF_DUMP: &str = "--dump includes everything, even passwords";
+const DIFF_ERROR_REASON: &str = "tgt-admin prints the daemon's reason for a refusal, if it gives one";
+const DIFF_UNKNOWN_OPTION: &str = "tgt-admin exits on an unknown option";
+const DIFF_HELP: &str = "--help describes the differences from tgt";
 
 fn admin_execute() -> Vec<Step> {
     vec![
@@ -623,7 +621,7 @@ fn admin_rest() -> Vec<Step> {
         admin("-e -c unknown.conf").differs(
             DifferenceSource::Tool,
             1,
-            &["unknown.conf:2: zork is no option here"],
+            &["unknown.conf:2: unknown or misplaced option zork"],
             DIFF_UNKNOWN_DIRECTIVE,
         ),
         admin("--delete ALL").quiet(),
@@ -651,14 +649,15 @@ fn admin_rest() -> Vec<Step> {
         admin("--update help").differs(
             DifferenceSource::Tool,
             0,
-            &["Only what differs is changed"],
+            &["Only the differences are applied"],
             DIFF_HELP,
         ),
-        admin("-h").differs(DifferenceSource::Tool, 0, &["passwords in it"], DIFF_HELP),
+        admin("-h").differs(DifferenceSource::Tool, 0, &["includes passwords"], DIFF_HELP),
     ]
 }
 
-const DIFF_TGTIMG: &str = "tgtimg makes disks alone, overwrites nothing, and takes no size for another one";
+const DIFF_TGTIMG: &str =
+    "tgtimg creates only disks, never overwrites a file, and rejects a size that tgt would misread";
 
 fn images() -> Vec<Step> {
     vec![
@@ -689,7 +688,7 @@ fn images() -> Vec<Step> {
         img("--op new -Y tape -t data -b code -s 1 -f tape.img").differs(
             DifferenceSource::Tool,
             22,
-            &["no tape images"],
+            &["tape images are not supported"],
             DIFF_TGTIMG,
         ),
         img("--op show -Y disk -f img").differs(

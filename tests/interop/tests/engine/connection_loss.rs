@@ -89,7 +89,7 @@ impl TcpRelay {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (cut, streams) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
-        let wire = TcpRelay { address, cut: Arc::clone(&cut), streams: Arc::clone(&streams) };
+        let relay = TcpRelay { address, cut: Arc::clone(&cut), streams: Arc::clone(&streams) };
         std::thread::spawn(move || {
             for near in listener.incoming().map_while(Result::ok) {
                 if cut.load(Ordering::Acquire) {
@@ -111,7 +111,7 @@ impl TcpRelay {
                 streams.lock().unwrap().extend([near, far]);
             }
         });
-        wire
+        relay
     }
 
     fn cut(&self) {
@@ -121,7 +121,7 @@ impl TcpRelay {
         }
     }
 
-    fn mend(&self) {
+    fn restore(&self) {
         self.cut.store(false, Ordering::Release);
     }
 }
@@ -129,25 +129,25 @@ impl TcpRelay {
 #[test]
 fn io_continues_when_one_of_two_paths_fails() {
     let rig = EngineFixture::new(2);
-    let wires = [0, 1].map(|i| TcpRelay::to(rig.target.portals()[i]));
-    for wire in &wires {
-        let connect = ConnectParams { port: wire.address.port(), ..rig.connect(0) };
+    let relays = [0, 1].map(|i| TcpRelay::to(rig.target.portals()[i]));
+    for relay in &relays {
+        let connect = ConnectParams { port: relay.address.port(), ..rig.connect(0) };
         rig.initiator.login(&connect).unwrap();
     }
     let states = || {
         let disks = rig.initiator.disks().unwrap();
-        assert_eq!(disks.len(), 1, "one disk by two paths: {disks:?}");
+        assert_eq!(disks.len(), 1, "expected one disk with two paths: {disks:?}");
         disks[0].paths.iter().map(|p| p.state.clone()).collect::<Vec<_>>()
     };
     assert_eq!(states(), ["active", "active"]);
     let load = Load::start(&rig.only_device());
     for round in 0..4 {
         load.proceed(50);
-        let wire = &wires[round % 2];
-        wire.cut();
+        let relay = &relays[round % 2];
+        relay.cut();
         load.proceed(50);
         wait_for_state("a failed path", states, |states| states.contains(&"failed".to_owned()));
-        wire.mend();
+        relay.restore();
         wait_for_state("both paths are active", states, |states| *states == ["active", "active"]);
     }
     load.end();

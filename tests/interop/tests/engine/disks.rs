@@ -14,8 +14,8 @@ fn disk_appears_at_login_serves_threads_and_disappears_at_logout() {
     let rig = EngineFixture::new(1);
     let connect = rig.connect(0);
     let sid = rig.initiator.login(&connect).unwrap();
-    let told = rig.told.first(1);
-    let DiskChange::Came { device: name, sid: by } = &told[0] else { panic!("{told:?}") };
+    let events = rig.events.first(1);
+    let DiskChange::Came { device: name, sid: by } = &events[0] else { panic!("{events:?}") };
     assert_eq!(*by, sid);
     let device = rig.device(name);
     assert!(name.starts_with("/dev/disk/by-id/scsi-"), "{name}");
@@ -55,7 +55,7 @@ fn disk_appears_at_login_serves_threads_and_disappears_at_logout() {
     assert!(back[..4096].iter().all(|&b| b == 1) && back[4096..].iter().all(|&b| b == 0));
 
     rig.initiator.logout(sid).unwrap();
-    assert_eq!(rig.told.first(2)[1], DiskChange::Went { device: name.clone(), fenced: false });
+    assert_eq!(rig.events.first(2)[1], DiskChange::Went { device: name.clone(), fenced: false });
     assert!(rig.registry.names().is_empty());
     assert_eq!(disk.read(0, 512).unwrap_err().kind, IoErrorKind::Gone);
     assert!(
@@ -95,7 +95,7 @@ fn added_resized_and_removed_luns_are_detected() {
     assert_eq!(*sizes.0.lock().unwrap(), [80 * MIB]);
 
     rig.target.admin(&["--mode", "logicalunit", "--op", "delete", "--tid", "1", "--lun", "2"]).unwrap();
-    wait_for("the unit that is gone", || {
+    wait_for("the deleted LUN disappears", || {
         disk.read(0, 512).unwrap();
         rig.initiator.disks().unwrap().len() == 1
     });
@@ -112,7 +112,7 @@ fn replaced_lun_with_same_number_is_a_new_disk() {
     rig.add_lun(1, 32 * MIB);
     rig.initiator.rescan(sid).unwrap();
     let disks = rig.initiator.disks().unwrap();
-    assert!(disks.len() == 1 && disks[0].device == name, "the target's numbers say that it is the same one");
+    assert!(disks.len() == 1 && disks[0].device == name, "unchanged identifiers must mean the same disk");
     assert_eq!((disks[0].size_bytes, old.geometry().size_bytes), (32 * MIB, 32 * MIB));
 
     let update =
@@ -122,7 +122,7 @@ fn replaced_lun_with_same_number_is_a_new_disk() {
     let disks = rig.initiator.disks().unwrap();
     assert!(disks.len() == 1 && disks[0].device != name, "{disks:?} after {name}");
     let by_path = &disks[0].aliases[0];
-    assert!(Arc::ptr_eq(&rig.device(by_path), &rig.only_device()), "{by_path} is the old one");
+    assert!(Arc::ptr_eq(&rig.device(by_path), &rig.only_device()), "{by_path} still refers to the old disk");
     assert_eq!(BlockingDevice::open(old).unwrap().read(0, 512).unwrap_err().kind, IoErrorKind::Gone);
     assert!(BlockingDevice::open(rig.only_device()).unwrap().read(0, 512).unwrap().iter().all(|&b| b == 0));
 }

@@ -11,14 +11,14 @@ use reactor::BlockingDevice;
 
 use crate::rig::EngineFixture;
 
-fn life(text: &str) -> Option<NodeIncarnation> {
+fn incarnation(text: &str) -> Option<NodeIncarnation> {
     Some(text.parse().unwrap())
 }
 
 #[test]
 fn ending_incarnation_closes_its_sessions_and_next_gets_new_disks() {
     let rig = EngineFixture::new(1);
-    let old = life("c/1/3/7");
+    let old = incarnation("c/1/3/7");
     let sid = rig.initiator.login_as(&rig.connect(0), old.clone()).unwrap();
     assert_eq!(rig.initiator.sessions().unwrap()[0].life.as_deref(), Some("c/1/3/7"));
     let disk = BlockingDevice::open(rig.only_device()).unwrap();
@@ -30,15 +30,15 @@ fn ending_incarnation_closes_its_sessions_and_next_gets_new_disks() {
 
     assert!(rig.initiator.end_incarnations(&old.clone().unwrap()).unwrap());
     assert_eq!(disk.write(0, &[2; 4096], false).unwrap_err().kind, IoErrorKind::Gone);
-    let told = rig.told.first(3);
-    assert!(matches!(&told[2], DiskChange::Went { fenced: true, .. }), "{told:?}");
+    let events = rig.events.first(3);
+    assert!(matches!(&events[2], DiskChange::Went { fenced: true, .. }), "{events:?}");
     let left: Vec<_> = rig.initiator.sessions().unwrap().iter().map(|s| s.sid).collect();
     assert!(left == [other] && sid != other);
-    for over in ["c/1/3/7", "c/1/3/0", "c/1/2/5"] {
-        let error = rig.initiator.login_as(&rig.connect(0), life(over)).unwrap_err();
-        assert!(error.kind == InitiatorErrorKind::FatalLogin && error.message.contains(over), "{error}");
+    for ended in ["c/1/3/7", "c/1/3/0", "c/1/2/5"] {
+        let error = rig.initiator.login_as(&rig.connect(0), incarnation(ended)).unwrap_err();
+        assert!(error.kind == InitiatorErrorKind::FatalLogin && error.message.contains(ended), "{error}");
     }
-    rig.initiator.login_as(&rig.connect(0), life("c/1/3/9")).unwrap();
+    rig.initiator.login_as(&rig.connect(0), incarnation("c/1/3/9")).unwrap();
     assert_eq!(disk.write(0, &[2; 4096], false).unwrap_err().kind, IoErrorKind::Gone);
 }
 
@@ -47,14 +47,14 @@ fn raw_command_returns_status_and_validates_lun_and_length() {
     let rig = EngineFixture::new(1);
     let sid = rig.initiator.login(&rig.connect(0)).unwrap();
     let limit = Duration::from_secs(20);
-    let ask =
+    let send =
         |lun, cdb, room| rig.initiator.command(sid, lun, RawCommand { cdb, out: Vec::new(), room, limit });
-    let answer = ask(1, cdb::inquiry(None, 96), 96).unwrap();
-    assert!(answer.status == Status::Good && answer.data.len() >= 36, "{answer:?}");
-    let refused = ask(1, [0xff; 16], 0).unwrap();
+    let reply = send(1, cdb::inquiry(None, 96), 96).unwrap();
+    assert!(reply.status == Status::Good && reply.data.len() >= 36, "{reply:?}");
+    let refused = send(1, [0xff; 16], 0).unwrap();
     assert_eq!((refused.status, refused.sense.asc), (Status::CheckCondition, 0x2000));
-    assert!(ask(9, cdb::test_unit_ready(), 0).unwrap_err().message.contains("no LUN 9"));
-    assert_eq!(ask(1, cdb::inquiry(None, 96), 1 << 20).unwrap_err().kind, InitiatorErrorKind::Invalid);
+    assert!(send(9, cdb::test_unit_ready(), 0).unwrap_err().message.contains("no LUN 9"));
+    assert_eq!(send(1, cdb::inquiry(None, 96), 1 << 20).unwrap_err().kind, InitiatorErrorKind::Invalid);
 }
 
 #[test]

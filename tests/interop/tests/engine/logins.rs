@@ -18,7 +18,11 @@ fn session_is_listed_accurately_and_duplicate_login_fails() {
     let other = rig.initiator.login(&ConnectParams { qualifier: 1, ..connect.clone() }).unwrap();
 
     let sessions = rig.initiator.sessions().unwrap();
-    assert_eq!(sessions.iter().map(|s| s.sid).collect::<Vec<_>>(), [sid, other], "neither ended the other");
+    assert_eq!(
+        sessions.iter().map(|s| s.sid).collect::<Vec<_>>(),
+        [sid, other],
+        "neither session may replace the other"
+    );
     let s = &sessions[0];
     assert_eq!(
         (&s.connection_state[..], &s.session_state[..], &s.internal_state[..]),
@@ -73,7 +77,7 @@ fn mutual_chap_works_and_wrong_secret_is_rejected() {
     // The target fails to authenticate itself, which no initiator credentials could fix.
     let impostor = ConnectParams { target_account: of("carol", "something-else"), ..good.clone() };
     assert_eq!(rig.initiator.login(&impostor).unwrap_err().kind, InitiatorErrorKind::FatalLogin);
-    assert!(rig.initiator.sessions().unwrap().is_empty(), "nothing is left of what failed");
+    assert!(rig.initiator.sessions().unwrap().is_empty(), "failed logins must leave no session");
 }
 
 #[test]
@@ -130,7 +134,7 @@ fn discovery_lists_all_targets_and_portals() {
     want.sort_unstable();
     assert_eq!(all, want);
     assert!(found.iter().all(|f| f.host == connect.host));
-    assert!(rig.initiator.sessions().unwrap().is_empty(), "a discovery is no session");
+    assert!(rig.initiator.sessions().unwrap().is_empty(), "a discovery must leave no session");
 }
 
 /// Data must arrive intact with digests, multiple connections, small bursts and IPv6.

@@ -31,7 +31,7 @@ impl DiskEvents {
         let all = self.all.lock().unwrap();
         let fewer = |all: &mut Vec<DiskChange>| all.len() < count;
         let (all, late) = self.more.wait_timeout_while(all, Duration::from_secs(20), fewer).unwrap();
-        assert!(!late.timed_out(), "{count} changes were to come; there are {all:?}");
+        assert!(!late.timed_out(), "timed out waiting for {count} changes; got {all:?}");
         all.clone()
     }
 }
@@ -40,15 +40,15 @@ pub struct EngineFixture {
     pub dir: tempfile::TempDir,
     pub target: Target,
     pub registry: Arc<Registry>,
-    pub home: ReactorThread,
+    pub reactor_thread: ReactorThread,
     pub initiator: Initiator,
-    pub told: Arc<DiskEvents>,
+    pub events: Arc<DiskEvents>,
 }
 
 impl Drop for EngineFixture {
     fn drop(&mut self) {
         self.initiator.stop(Duration::from_secs(10));
-        self.home.stop();
+        self.reactor_thread.stop();
     }
 }
 
@@ -67,12 +67,13 @@ impl EngineFixture {
         change(&mut options);
         let mut target = Target::start(&programs, dir.path(), options).unwrap();
         target.add_target(1, IQN).unwrap();
-        let (registry, told) = (Arc::new(Registry::default()), Arc::new(DiskEvents::default()));
-        let home = ReactorThread::start("engine-test").unwrap();
-        let watch = Arc::clone(&told);
+        let (registry, events) = (Arc::new(Registry::default()), Arc::new(DiskEvents::default()));
+        let reactor_thread = ReactorThread::start("engine-test").unwrap();
+        let watch = Arc::clone(&events);
         let initiator =
-            Initiator::start(&home, Arc::clone(&registry), move |change| watch.add(change)).unwrap();
-        let mut rig = EngineFixture { dir, target, registry, home, initiator, told };
+            Initiator::start(&reactor_thread, Arc::clone(&registry), move |change| watch.add(change))
+                .unwrap();
+        let mut rig = EngineFixture { dir, target, registry, reactor_thread, initiator, events };
         rig.add_lun(1, 64 * MIB);
         rig
     }
@@ -106,7 +107,7 @@ impl EngineFixture {
     /// The only disk.
     pub fn only_device(&self) -> Arc<dyn BlockDevice> {
         let disks = self.initiator.disks().unwrap();
-        let [disk] = &disks[..] else { panic!("one disk was to be there: {disks:?}") };
+        let [disk] = &disks[..] else { panic!("expected exactly one disk: {disks:?}") };
         self.device(&disk.device)
     }
 }

@@ -50,14 +50,14 @@ impl Lan {
             ))?;
             Ok(one)
         };
-        let machine = |side: RouterKind| -> Result<RouterHost> {
+        let host = |side: RouterKind| -> Result<RouterHost> {
             let namespace = plug(side as u8)?;
             let (kernel, listener) =
                 namespace.inside(|| Ok((RtnetlinkSocket::open()?, TcpListener::bind(("::", PORT))?)))?;
             listener.set_nonblocking(true)?;
             Ok(RouterHost { side, kernel, listener, namespace })
         };
-        let (routers, client) = ([machine(RouterKind::Ours)?, machine(RouterKind::Stock)?], plug(3)?);
+        let (routers, client) = ([host(RouterKind::Ours)?, host(RouterKind::Stock)?], plug(3)?);
         // The client never revalidates a neighbour, so only an announcement can redirect it.
         let trust =
             |table| format!("ntable change name {table} dev eth0 base_reachable 900000 delay_probe 900000\n");
@@ -103,11 +103,11 @@ impl Lan {
         let connect = || Ok(TcpStream::connect_timeout(&SocketAddr::new(vip, PORT), limit).ok());
         let Some(stream) = self.client.inside(connect)? else { return Ok(None) };
         let port = stream.local_addr()?.port();
-        let has_it = |router: &&RouterHost| {
+        let has_connection = |router: &&RouterHost| {
             std::iter::from_fn(|| router.listener.accept().ok()).any(|(_, from)| from.port() == port)
         };
         // The address may have moved in the middle of the handshake.
-        Ok(until(limit, "", || Ok(self.routers.iter().find(has_it).map(|router| router.side))).ok())
+        Ok(until(limit, "", || Ok(self.routers.iter().find(has_connection).map(|router| router.side))).ok())
     }
 
     pub fn until_reached(&self, vip: IpAddr, side: RouterKind) -> Result<()> {

@@ -79,16 +79,16 @@ fn both_ways(pair: &mut RouterPair, vip: &str, more: &str) -> Result<()> {
     pair.stock(&stock)?;
     pair.lan.until_served_by(vip, Stock)?;
     pair.ours(&ours(150))?;
-    pair.lan.until_served_by(vip, Ours).context("ours preempts")?;
+    pair.lan.until_served_by(vip, Ours).context("Plinth preempts")?;
     pair.ours(&ours(50))?;
     pair.lan.until_served_by(vip, Stock).context("keepalived preempts")?;
     let view =
-        pair.until("it hears keepalived", |view| view.master.is_some_and(|one| one.priority == 100))?;
+        pair.until("an advert from keepalived", |view| view.master.is_some_and(|one| one.priority == 100))?;
     ensure!(view.counters.refused.is_empty(), "{view:?}");
     pair.stop_stock();
     pair.lan.until_served_by(vip, Ours).context("keepalived has stopped")?;
     pair.node.stop()?;
-    ensure!(pair.lan.owners(vip)?.is_empty(), "a daemon that has stopped has left the address");
+    ensure!(pair.lan.owners(vip)?.is_empty(), "the stopped daemon left its address behind");
     Ok(())
 }
 
@@ -113,9 +113,10 @@ fn group(pair: &mut RouterPair) -> Result<()> {
 fn wrong_password(pair: &mut RouterPair) -> Result<()> {
     pair.stock(&file(100, PASSWORD))?;
     pair.ours(&file(150, &PASSWORD.replace("longer", "wrong")))?;
-    let view = pair.until("three are refused", |view| view.counters.refused.get("password") >= Some(&3))?;
-    let words = "an advert of 10.9.0.2 is refused: its auth_pass is another";
-    ensure!(view.problems.iter().any(|one| one == words) && pair.logged(words)? == 1, "{view:?}");
+    let view =
+        pair.until("three rejected adverts", |view| view.counters.refused.get("password") >= Some(&3))?;
+    let message = "rejected an advert from 10.9.0.2: its auth_pass does not match";
+    ensure!(view.problems.iter().any(|one| one == message) && pair.logged(message)? == 1, "{view:?}");
     Ok(())
 }
 
@@ -124,9 +125,9 @@ fn accidents(pair: &mut RouterPair) -> Result<()> {
     pair.stock(&file(100, FAST_TIMING))?;
     pair.lan.until_served_by(VIP, Ours)?;
     pair.lan.cable(Ours, false)?;
-    pair.lan.until_served_by(VIP, Stock).context("without a cable")?;
+    pair.lan.until_served_by(VIP, Stock).context("link down")?;
     pair.lan.cable(Ours, true)?;
-    pair.lan.until_served_by(VIP, Ours).context("with the cable again")?;
+    pair.lan.until_served_by(VIP, Ours).context("link restored")?;
     signal(pair.node.pid()?, Signal::STOP)?;
     let frozen = pair.lan.until_served_by(VIP, Stock);
     signal(pair.node.pid()?, Signal::CONT)?;
@@ -135,7 +136,7 @@ fn accidents(pair: &mut RouterPair) -> Result<()> {
     pair.node.kill()?;
     pair.lan.until_served_by(VIP, Stock).context("killed")?;
     pair.node.launch()?;
-    pair.lan.until_served_by(VIP, Ours).context("started again")
+    pair.lan.until_served_by(VIP, Ours).context("restarted")
 }
 
 fn filtered(pair: &mut RouterPair) -> Result<()> {
@@ -144,18 +145,24 @@ fn filtered(pair: &mut RouterPair) -> Result<()> {
     pair.lan.until_served_by(VIP, Ours)?;
     pair.lan.lose(&[&format!("iifname port1 {ADVERT_FILTER}")])?;
     pair.lan.until_owners(VIP, &[Ours, Stock])?;
-    let has =
-        |view: &lvs_model::vrrp::VrrpInstanceView, words| view.problems.iter().any(|one| one.contains(words));
-    pair.until("the other master is named", |view| has(view, "10.9.0.2 was master too"))?;
+    let has = |view: &lvs_model::vrrp::VrrpInstanceView, message| {
+        view.problems.iter().any(|one| one.contains(message))
+    };
+    pair.until("the other master is reported", |view| {
+        has(view, "lower-ranked router 10.9.0.2 was also master")
+    })?;
     pair.lan.lose(&[])?;
     pair.lan.until_served_by(VIP, Ours)?;
 
-    let before = pair.until("it is master", |view| view.state == VrrpState::Master)?.counters.second_owners;
+    let before =
+        pair.until("Plinth is master", |view| view.state == VrrpState::Master)?.counters.second_owners;
     pair.lan.lose(&[ADVERT_FILTER])?;
-    let words = "10.9.0.100 has a second owner, 02:00:00:00:00:02 on eth0";
-    pair.until("ARP shows it", |view| view.counters.second_owners > before && has(view, words))?;
-    ensure!(pair.logged(words)? == 1, "it is not said once");
-    pair.lan.until_reached(VIP, Ours).context("the other's announcement is answered")
+    let message = "10.9.0.100 is also claimed by 02:00:00:00:00:02 on eth0";
+    pair.until("ARP reveals the second owner", |view| {
+        view.counters.second_owners > before && has(view, message)
+    })?;
+    ensure!(pair.logged(message)? == 1, "the second owner was not logged exactly once");
+    pair.lan.until_reached(VIP, Ours).context("Plinth answers the other router's announcement")
 }
 
 /// Heals a partition in which the losing router announced last, unseen by the winner. Periodic announcements are disabled.
@@ -169,7 +176,7 @@ fn heals(pair: &mut RouterPair) -> Result<()> {
         pair.ours(&file(priority, &more))?;
         for _ in 0..2 {
             // A delayed announcement from the winner may arrive after the loser's. In that case, partition again.
-            until(WAIT_TIMEOUT, "the client follows the one that is to lose", || {
+            until(WAIT_TIMEOUT, "the client follows the losing router", || {
                 pair.lan.until_served_by(VIP, winner)?;
                 pair.lan.lose(&["iifname port1 oifname port2", "iifname port2 oifname port1"])?;
                 pair.lan.until_owners(VIP, &[Ours, Stock])?;
@@ -192,7 +199,7 @@ fn restarts(pair: &mut RouterPair) -> Result<()> {
         pair.node.stop()?;
         pair.node.launch()?;
         let view =
-            pair.until("it could have preempted", |view| view.since_ms > 4000 && view.master.is_some())?;
+            pair.until("Plinth could have preempted", |view| view.since_ms > 4000 && view.master.is_some())?;
         ensure!(view.state == VrrpState::Backup && view.counters.sent == 0, "{view:?}");
         ensure!(view.why.concat().contains("nopreempt"), "{view:?}");
     }
@@ -211,14 +218,17 @@ fn weights(pair: &mut RouterPair) -> Result<()> {
     pair.lan.until_served_by(VIP, Ours)?;
     pair.stock(&file(100, &more))?;
     std::fs::write(&broken, "")?;
-    let sent = pair.until("the weight counts", |view| view.effective_priority == 90)?.counters.sent;
+    let sent = pair.until("the weight takes effect", |view| view.effective_priority == 90)?.counters.sent;
     pair.until("keepalived could have preempted", |view| view.counters.sent > sent + 4)?;
-    let why = pair.node.plinth(&["balancer", "explain", "V51"])?.success()?.stdout;
-    ensure!(why.contains("the script api fails") && why.contains("nopreempt"), "{why}");
+    let explanation = pair.node.plinth(&["balancer", "explain", "V51"])?.success()?.stdout;
+    ensure!(
+        explanation.contains("script api is failing") && explanation.contains("nopreempt"),
+        "{explanation}"
+    );
     ensure!(pair.lan.owners(VIP)? == [Ours], "the address has moved");
     pair.ours(&with(0))?;
     pair.lan.until_served_by(VIP, Stock)?;
-    pair.until("it is at fault", |view| view.state == VrrpState::Fault).map(drop)
+    pair.until("the instance is in the fault state", |view| view.state == VrrpState::Fault).map(drop)
 }
 
 fn reload(pair: &mut RouterPair) -> Result<()> {
@@ -240,7 +250,7 @@ fn reload(pair: &mut RouterPair) -> Result<()> {
         ensure!(pair.lan.reached(vip(id), WAIT_TIMEOUT)? == Some(Ours), "{} is not reached", vip(id));
     }
     let (seen, views) = (std::fs::read_to_string(seen)?, pair.views()?);
-    ensure!(!seen.contains("Deleted"), "an address has gone:\n{seen}");
+    ensure!(!seen.contains("Deleted"), "an address was deleted:\n{seen}");
     let is_untouched = |view: &lvs_model::vrrp::VrrpInstanceView| {
         view.counters.became_master == 1 && view.counters.received == 0
     };

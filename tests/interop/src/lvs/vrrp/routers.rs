@@ -17,7 +17,9 @@ use crate::target::{Implementation, Programs, tail};
 
 /// Returns the directory in which Debian's keepalived is unpacked.
 pub fn keepalived() -> Result<PathBuf> {
-    unpacked(&["keepalived"], |root| Ok(stock(root)?.arg("--version").output().is_ok_and(|said| said.ok())))
+    unpacked(&["keepalived"], |root| {
+        Ok(stock(root)?.arg("--version").output().is_ok_and(|result| result.ok()))
+    })
 }
 
 fn stock(root: &Path) -> Result<TestCommand> {
@@ -25,7 +27,7 @@ fn stock(root: &Path) -> Result<TestCommand> {
 }
 
 pub fn signal(pid: u32, signal: Signal) -> Result<()> {
-    Ok(kill_process(Pid::from_raw(pid.try_into()?).context("a process id")?, signal)?)
+    Ok(kill_process(Pid::from_raw(pid.try_into()?).context("invalid process ID")?, signal)?)
 }
 
 /// A running keepalived. It is stopped with SIGTERM, so that it also stops its child process.
@@ -34,7 +36,7 @@ struct Keepalived(ChildGuard);
 impl Drop for Keepalived {
     fn drop(&mut self) {
         if let Err(error) = signal(self.0.pid(), Signal::TERM).and_then(|()| self.0.wait(WAIT_TIMEOUT)) {
-            eprintln!("keepalived does not end: {error:#}");
+            eprintln!("cannot stop keepalived: {error:#}");
         }
     }
 }
@@ -44,20 +46,20 @@ pub struct RouterPair {
     pub node: Node,
     pub lan: Lan,
     unpacked: PathBuf,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl RouterPair {
     /// Creates the network and starts Plinth's daemon. Neither router is configured yet.
     pub fn make(unpacked: &Path) -> Result<RouterPair> {
-        let (folder, lan) = (tempfile::Builder::new().prefix("plinth-vrrp-").tempdir()?, Lan::make()?);
-        let programs = Programs::locate(Implementation::Ours, folder.path())?;
-        let node = Node::start(&programs, folder.path(), Some(lan.namespace(RouterKind::Ours)))?;
-        Ok(RouterPair { stock: None, node, lan, unpacked: unpacked.to_owned(), folder })
+        let (directory, lan) = (tempfile::Builder::new().prefix("plinth-vrrp-").tempdir()?, Lan::make()?);
+        let programs = Programs::locate(Implementation::Ours, directory.path())?;
+        let node = Node::start(&programs, directory.path(), Some(lan.namespace(RouterKind::Ours)))?;
+        Ok(RouterPair { stock: None, node, lan, unpacked: unpacked.to_owned(), directory })
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     /// Replaces Plinth's configuration with `text`.
@@ -76,7 +78,7 @@ impl RouterPair {
         let files = [("-f", "stock.conf"), ("-p", "stock.pid"), ("-r", "stock-vrrp.pid")];
         let run = stock(&self.unpacked)?.args(["--dont-fork", "--log-console", "--no-syslog", "--vrrp"]);
         let run = files.iter().fold(run, |run, (option, name)| run.arg(option).arg(self.path(name)));
-        let (run, log) = (run.env("TMPDIR", self.folder.path()), self.path("stock.log"));
+        let (run, log) = (run.env("TMPDIR", self.directory.path()), self.path("stock.log"));
         self.stock =
             Some(Keepalived(inside(self.lan.namespace(RouterKind::Stock), || run.background(&log))?));
         Ok(())
@@ -87,8 +89,8 @@ impl RouterPair {
     }
 
     pub fn views(&self) -> Result<Vec<VrrpInstanceView>> {
-        let said = self.node.plinth(&["balancer", "status", "--json"])?.success()?.stdout;
-        Ok(serde_json::from_value(serde_json::from_str::<serde_json::Value>(&said)?["routers"].take())?)
+        let result = self.node.plinth(&["balancer", "status", "--json"])?.success()?.stdout;
+        Ok(serde_json::from_value(serde_json::from_str::<serde_json::Value>(&result)?["routers"].take())?)
     }
 
     /// Waits until Plinth's first VRRP instance satisfies `holds`, and returns its state.
@@ -99,9 +101,9 @@ impl RouterPair {
         })
     }
 
-    /// Counts the lines in Plinth's log that contain `words`.
-    pub fn logged(&self, words: &str) -> Result<usize> {
-        Ok(std::fs::read_to_string(self.node.log())?.lines().filter(|line| line.contains(words)).count())
+    /// Counts the lines in Plinth's log that contain `text`.
+    pub fn logged(&self, text: &str) -> Result<usize> {
+        Ok(std::fs::read_to_string(self.node.log())?.lines().filter(|line| line.contains(text)).count())
     }
 
     pub fn logs(&self) -> String {
