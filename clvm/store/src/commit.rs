@@ -53,7 +53,7 @@ pub enum CommitError {
         from: u32,
     },
     /// Another change was committed first.
-    #[error("the VG has seqno {found}, but the change is based on seqno {from}; read it again")]
+    #[error("the VG has seqno {found}, but the change is based on seqno {from}; reread the metadata")]
     Stale {
         /// The seqno on disk, or 0 if the VG does not exist.
         found: u32,
@@ -380,7 +380,7 @@ mod tests {
         disks.commit(&group, &more).unwrap();
         assert_eq!(used(&disks.look()), [true; 3]);
         let stale = disks.commit(&group, &more).unwrap_err().to_string();
-        assert_eq!(stale, "the VG has seqno 2, but the change is based on seqno 1; read it again");
+        assert_eq!(stale, "the VG has seqno 2, but the change is based on seqno 1; reread the metadata");
         let less = reduce_group(&more, &pvs[0].device).unwrap();
         disks.commit(&more, &less).unwrap();
         let scan = disks.look();

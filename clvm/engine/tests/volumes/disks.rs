@@ -104,7 +104,7 @@ fn change_that_lost_a_race_zeroes_nothing() {
     let commit = CommitRequest { group, from: planned_from.seqno, text, devices: node.devices() };
     let zero = clvm_store::zeroing::new_metadata_volumes(&planned_from, &late);
     let refused = node.volumes.commit_zeroing(&commit, &zero).unwrap_err().words;
-    assert!(refused.contains("read it again"), "{refused}");
+    assert!(refused.contains("reread the metadata"), "{refused}");
     assert_eq!(user.read(0, 4096).unwrap()[..], [7; 4096]);
 }
 

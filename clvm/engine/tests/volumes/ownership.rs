@@ -148,7 +148,7 @@ fn concurrent_changes_on_shared_disk_lose_no_update() {
     let (looked, text, uuid, from) = (node.look(), tagged(&group, "there"), group.uuid, group.seqno);
     let writes = move || drop(commit(&looked, &MetadataChange { uuid, from, text: &text }).unwrap());
     *node.host.meanwhile.lock().unwrap() = Some(Box::new(writes));
-    assert!(change(&group).unwrap_err().words.ends_with("read it again"));
+    assert!(change(&group).unwrap_err().words.ends_with("reread the metadata"));
     assert_eq!(node.group("vgx").tags, ["there"]);
     *node.host.taken.lock().unwrap() = Some(uuid.to_string());
     assert_eq!(change(&node.group("vgx")).unwrap_err().words, "VG vgx is in use on node 2");
